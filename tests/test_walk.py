@@ -27,7 +27,7 @@ from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.codec.payload import decode
 from bitfleet.protocol.wire.messages import ModelOffer, Outcome
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 
 pytestmark = pytest.mark.quick
 NETWORK = networks.parse("resnet18-layout:width=0.125,stem=3x3,input=1x32x32,classes=10")

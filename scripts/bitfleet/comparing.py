@@ -19,16 +19,16 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.model.rung_names import typed_precision
 from bitfleet.results import Results, summary_of
-from bitfleet.samples import write_samples
 from bitfleet.simulating import Study
-from bitfleet.simulation import Setup, SimulationError, clients, comparison, pretrained_comparison
+from bitfleet.simulation import clients, comparison, pretrained_comparison
 from bitfleet.simulation.arguments import Data, checked, checked_seeds, checked_workers, source_of, working_folder
 from bitfleet.simulation.baselines import ALONE, TOGETHER
 from bitfleet.simulation.comparison import System
 from bitfleet.simulation.fine_tuning import PIXELS
 from bitfleet.simulation.options import OPTIONS, SIDE, tier_network
 from bitfleet.simulation.partition import gather, load_both
-from bitfleet.simulation.setup import Tier
+from bitfleet.simulation.samples import write_samples
+from bitfleet.simulation.setup import Setup, SimulationError, Tier
 
 PUBLISHED: Final = ("fbq", "qrfl", "oqfl", "fedaq", "fedzip")
 LAST: Final = 5

@@ -12,15 +12,7 @@ from bitfleet.common.number_formats import plural
 from bitfleet.errors import as_error
 from bitfleet.methods import BitPolicy, Codec, MergeRule
 from bitfleet.model import OnProgress, StrPath
-from bitfleet.own_methods import KINDS, OwnMethods
 from bitfleet.results import Results
-from bitfleet.simulation import (
-    Outcome,
-    Setup,
-    SimulationError,
-    forget,
-    run,
-)
 from bitfleet.simulation.arguments import Data, checked, checked_seeds, checked_workers, source_of, working_folder
 from bitfleet.simulation.baselines import runs_of, setups_to_run
 from bitfleet.simulation.checkpoint import CheckpointFolder
@@ -29,9 +21,11 @@ from bitfleet.simulation.comparison import System, name_of
 from bitfleet.simulation.inputs import with_inputs
 from bitfleet.simulation.method_copies import require_copies
 from bitfleet.simulation.options import checked_option, completed, setups_of
+from bitfleet.simulation.own_methods import KINDS, OwnMethods
 from bitfleet.simulation.partition import gather
+from bitfleet.simulation.runner import forget, run
 from bitfleet.simulation.runs import Run, run_of_outcome
-from bitfleet.simulation.setup import TIERS, Tier
+from bitfleet.simulation.setup import TIERS, Outcome, Setup, SimulationError, Tier
 
 log = logging.getLogger("bitfleet")
 

@@ -49,7 +49,7 @@ environment() {
     fi
     say "installing bitfleet with the extras of '$extras' (about a minute, once)"
     install_locked "$lock" --editable ".[$extras]" ${torch:+"$torch"} || install_unlocked --editable ".[$extras]"
-    for module in bitfleet.{edge.commands.agent,cli,demo.cli,aggregator.server.service,edge.training.reference.trainer}; do
+    for module in bitfleet.{edge.commands.agent,cli,commands.demo,aggregator.server.service,edge.training.reference.trainer}; do
         "$PYTHON" -c "import $module" 2>/dev/null & # compiles what most commands use
     done | heartbeat
     printf %s "$warning" >"$venv/bitfleet-$extras-$state"

@@ -15,8 +15,8 @@ from typing import Final, Self, TypeVar
 
 from rich.table import Table as RichTable
 
-from bitfleet.machine.description import machine
-from bitfleet.package import source
+from bitfleet.provisioning import source
+from bitfleet.provisioning.machine import describe_machine
 
 DIGITS: Final = 4
 """The default number of decimals in documents."""
@@ -166,7 +166,7 @@ def write(
         "name": name,
         "commit": source.commit(),
         "when": datetime.now(UTC).isoformat(timespec="seconds"),
-        "machine": machine(packages),
+        "machine": describe_machine(packages),
         "command": shlex.join(map(_portable, shlex.split(command) or [f"scripts/{name}", *sys.argv[1:]])),
         "wall_s": round(wall_s, 1),
         "figures": [asdict(figure) for figure in figures],

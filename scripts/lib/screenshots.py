@@ -19,13 +19,13 @@ from PIL import Image
 from playwright.sync_api import FloatRect, Locator, Page, ViewportSize, sync_playwright
 
 import bitfleet
-from bitfleet.demo.cli import deal_pictures
-from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet
-from bitfleet.local.photo_fleet import PATIENCE_S
-from bitfleet.local.processes import Children, ProcessFleet
-from bitfleet.machine import installed
-from bitfleet.package.source import ROOT
-from bitfleet.samples import TRAIN_PER_CLASS, write_samples
+from bitfleet.commands.demo import deal_pictures
+from bitfleet.provisioning import machine
+from bitfleet.provisioning.source import ROOT
+from bitfleet.simulation.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet
+from bitfleet.simulation.local.photo_fleet import PATIENCE_S
+from bitfleet.simulation.local.processes import Children, ProcessFleet
+from bitfleet.simulation.samples import TRAIN_PER_CLASS, write_samples
 
 PICTURES: Final = ROOT / "docs" / "page"
 WINDOW: Final = ViewportSize(width=1200, height=900)
@@ -136,7 +136,7 @@ def main() -> None:
     parser.add_argument("--data", type=Path, metavar="FOLDER", help="Pictures for the fleet. Default: digits.")
     parser.add_argument("--part", nargs="+", choices=PARTS, default=list(PARTS), help="Make only these pictures.")
     options = parser.parse_args()
-    program = installed.find("chromium-headless-shell") or installed.find("chromium")
+    program = machine.find_program("chromium-headless-shell") or machine.find_program("chromium")
     if program is None:
         sys.exit("Chromium is missing. On Debian: sudo apt install chromium-headless-shell")
 

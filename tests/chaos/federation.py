@@ -16,8 +16,8 @@ from fleets.plain_job import PLAIN_JOB
 from sqlalchemy import select
 
 from bitfleet.aggregator.storage.tables import Model, Round, RoundState, Update
-from bitfleet.local.processes import NOTHING
-from bitfleet.samples import load_digits
+from bitfleet.simulation.local.processes import NOTHING
+from bitfleet.simulation.samples import load_digits
 
 DEVICES = ("pi-0", "pi-1")
 PICTURES = 24

@@ -13,8 +13,8 @@ from support.servers.programs import needs_mosquitto
 from virtual.agent import name_of
 from virtual.local_fleet import LocalFleet
 
-from bitfleet.local.processes import AggregatorApi
 from bitfleet.protocol.wire.messages import TELEMETRY_S
+from bitfleet.simulation.local.processes import AggregatorApi
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400), needs_mosquitto]
 

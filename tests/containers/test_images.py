@@ -29,9 +29,9 @@ from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
-from bitfleet.machine.extension import modules
-from bitfleet.package import slot
-from bitfleet.package.source import ROOT
+from bitfleet.provisioning.package import slot
+from bitfleet.provisioning.package.extension import modules
+from bitfleet.provisioning.source import ROOT
 
 pytestmark = [
     pytest.mark.processes,

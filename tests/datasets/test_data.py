@@ -20,7 +20,7 @@ from bitfleet.datasets.source import class_names
 from bitfleet.edge.training.remembered_pictures import remembering
 from bitfleet.export.commands.calibrate import calibration_pictures
 from bitfleet.protocol import networks
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 
 GREY = (1, 32, 32)
 

@@ -15,8 +15,8 @@ from support.servers.programs import needs
 from bitfleet.datasets import fast_fit
 from bitfleet.datasets.fast_fit import fit_fast, fit_pixels_fast
 from bitfleet.datasets.fit import Colours
-from bitfleet.machine.extension import SUPPORT, flags, sources
 from bitfleet.protocol.model.architecture import InputShape
+from bitfleet.provisioning.package.extension import SUPPORT, flags, sources
 
 MODULE = "bitfleet.datasets._shrink"
 kernel = pytest.importorskip(MODULE, reason="no C compiler was there at installation")

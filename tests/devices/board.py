@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar, Final
 
-from bitfleet.flash.boot_partition import Inside, find
+from bitfleet.provisioning.flash.boot_partition import Inside, find
 
 HOST: Final = "10.0.2.2"
 MEMORY_MB: Final = 1536

@@ -16,8 +16,8 @@ import trees
 from release.images import NATIVE
 from support.servers.programs import needs
 
-from bitfleet.machine.debian_archive import RELEASE, mirror
-from bitfleet.package import debian, slot
+from bitfleet.provisioning.image.debian_archive import RELEASE, mirror
+from bitfleet.provisioning.package import debian, slot
 
 PACKAGES: Final = "python3,python3-numpy,python3-pil,libstdc++6,systemd,sudo,passwd,login"
 ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}

@@ -8,7 +8,7 @@ from board import Board
 from support.servers.programs import needs
 
 from bitfleet.aggregator import ports
-from bitfleet.machine.debian_archive import RELEASE, mirror
+from bitfleet.provisioning.image.debian_archive import RELEASE, mirror
 
 SYSTEM = Path("~/.cache/bitfleet/tested-pc.img").expanduser()
 """A Debian without bitfleet. Built if it is missing."""

@@ -13,11 +13,11 @@ import urllib3
 from fleets.plain_job import PLAIN_JOB
 from samples.narrow import quantized
 
-from bitfleet.local.processes import Child
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.samples import handwritten
+from bitfleet.simulation.local.processes import Child
+from bitfleet.simulation.samples import handwritten
 
 NETWORK: Final = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"
 PRECISION: Final = "W4A8"

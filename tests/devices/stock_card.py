@@ -16,9 +16,9 @@ from zlib import crc32
 from board import MEMORY_MB, Board
 
 from bitfleet.aggregator import ports
-from bitfleet.flash.pi_os import MEMORY_LIMITS
-from bitfleet.image.build import ROOT_START, finish
-from bitfleet.machine.debian_archive import RELEASE, mirror
+from bitfleet.provisioning.flash.pi_os import MEMORY_LIMITS
+from bitfleet.provisioning.image.build import ROOT_START, finish
+from bitfleet.provisioning.image.debian_archive import RELEASE, mirror
 
 PACKAGES: Final = (
     "systemd-sysv,udev,dbus,kmod,iproute2,linux-image-cloud-arm64,python3,libstdc++6,ca-certificates,tzdata,"

@@ -22,11 +22,11 @@ from support.servers.programs import needs
 
 from bitfleet.edge.agent.updating.slots import SILENT
 from bitfleet.edge.system.first_boot.boot_file import BootFile
-from bitfleet.flash.pi_os import give
-from bitfleet.flash.wifi import FILE, WiFi
-from bitfleet.image.build import ROOT_START
-from bitfleet.package.source import ROOT
 from bitfleet.protocol.wire.release import sign_release
+from bitfleet.provisioning.flash.pi_os import give
+from bitfleet.provisioning.flash.wifi import FILE, WiFi
+from bitfleet.provisioning.image.build import ROOT_START
+from bitfleet.provisioning.source import ROOT
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(5400)]
 DEVICE = "pi-attic"

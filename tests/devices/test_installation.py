@@ -17,9 +17,9 @@ from board import HOST
 from pc import Pc, new_pc
 from support.commands.flash_command import flash
 
-from bitfleet.machine.debian_archive import mirror
-from bitfleet.package import debian, slot
-from bitfleet.package.wheels import TARGETS
+from bitfleet.provisioning.image.debian_archive import mirror
+from bitfleet.provisioning.package import debian, slot
+from bitfleet.provisioning.package.wheels import TARGETS
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(3600)]
 

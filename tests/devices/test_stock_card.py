@@ -22,8 +22,8 @@ from support.commands.flash_command import flash
 from support.servers.programs import needs
 from tutorial import Tutorial, check_answers, check_privacy, check_reports
 
-from bitfleet.flash import agent_package
-from bitfleet.samples import handwritten
+from bitfleet.provisioning.flash import agent_package
+from bitfleet.simulation.samples import handwritten
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(5400)]
 DEVICE = "pi-kitchen"

@@ -16,9 +16,10 @@ from support.inputs.device_folders import DIES, RELEASE_KEY, bundle
 
 from bitfleet.edge.agent.updating.slots import SILENT
 from bitfleet.edge.system.first_boot.boot_file import BootFile
-from bitfleet.package import slot, source
-from bitfleet.package.wheels import TARGETS
 from bitfleet.protocol.wire.release import sign_release
+from bitfleet.provisioning import source
+from bitfleet.provisioning.package import slot
+from bitfleet.provisioning.package.wheels import TARGETS
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(3600)]
 SLOTS = "/var/lib/bitfleet-edge/agent"
@@ -30,9 +31,8 @@ def released_package(folder):
     environment = release.check_out(last_release(), folder)
     (folder / "release.pub").write_text(RELEASE_KEY.public.raw.hex())
     options = ["--architecture", "amd64", "--release-key", "release.pub", "--output", "."]
-    subprocess.run(
-        [sys.executable, "-P", "-m", "bitfleet.package", "deb", *options], cwd=folder, env=environment, check=True
-    )
+    (program,) = folder.glob("scripts/bitfleet/**/package/__main__.py")  # its folder differs between releases
+    subprocess.run([sys.executable, "-P", program, "deb", *options], cwd=folder, env=environment, check=True)
     return next(folder.glob("*.deb"))
 
 

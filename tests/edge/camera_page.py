@@ -10,7 +10,7 @@ from cameras.home import PHONE, Home
 from cameras.network_camera import NetworkCamera
 from playwright.sync_api import Browser, Page
 
-from bitfleet.local.processes import Children
+from bitfleet.simulation.local.processes import Children
 
 
 @contextmanager

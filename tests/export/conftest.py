@@ -14,7 +14,7 @@ from bitfleet.protocol.model.architecture import INPUT, LOG_STEPS, Architecture,
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision, activation_range
 from bitfleet.protocol.networks import resnet18
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Run = Callable[..., tuple[int, str, str]]

@@ -20,9 +20,9 @@ from bitfleet.edge.agent.tasks import STEPS, Site
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal, Record
 from bitfleet.edge.training.task import read_result
-from bitfleet.local.stand_in import key_of
 from bitfleet.protocol.wire.messages import REASON, Fault, Offer
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of
+from bitfleet.simulation.local.stand_in import key_of
 
 BY_COMMAND = "by-command"
 """The owner has run `bitfleet agent withdraw`."""

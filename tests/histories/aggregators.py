@@ -21,8 +21,8 @@ from bitfleet.aggregator.server.assembly import connect_to_leaves, connect_to_ro
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.transport.leaves.exchange import Exchange
 from bitfleet.aggregator.transport.leaves.registry import Leaves
-from bitfleet.local import in_process
-from bitfleet.local.in_process import SERVER_KEY
+from bitfleet.simulation.local import in_process
+from bitfleet.simulation.local.in_process import SERVER_KEY
 
 if TYPE_CHECKING:
     from histories.world import World

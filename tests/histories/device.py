@@ -26,7 +26,6 @@ from bitfleet.edge.agent.policy.snapshot import Installed, Run, Tasks
 from bitfleet.edge.agent.policy.work import Course
 from bitfleet.edge.agent.training_tasks import NEW_CLASSES_S, RETRY_AFTER_S
 from bitfleet.edge.training.task import TrainerError
-from bitfleet.local.stand_in import BIRTH, StandIn, manifest_of
 from bitfleet.protocol.wire.chunks import chunk_at, chunk_count
 from bitfleet.protocol.wire.messages import (
     TELEMETRY_S,
@@ -47,6 +46,7 @@ from bitfleet.protocol.wire.messages import (
 )
 from bitfleet.protocol.wire.spending import Use
 from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, VALIDATION_ACCURACY, TaskKind, is_background, kind_of
+from bitfleet.simulation.local.stand_in import BIRTH, StandIn, manifest_of
 
 if TYPE_CHECKING:
     from histories.world import World

@@ -20,8 +20,8 @@ from unittest.mock import patch
 from histories.fixed import HISTORIES
 
 from bitfleet.export import check
-from bitfleet.local.in_process import Aggregator
 from bitfleet.protocol.wire.messages import Classes, Message, ModelOffer, Offer, RoundState
+from bitfleet.simulation.local.in_process import Aggregator
 
 FOLDER = Path(__file__).parents[2] / "build" / "replay"
 DECISIONS = (Offer, ModelOffer, RoundState, Classes)

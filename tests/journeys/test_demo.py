@@ -18,14 +18,14 @@ from support.inputs.foreign_networks import replace_default_network
 from support.inputs.photographs import SUBJECTS, photographs
 
 from bitfleet import load
-from bitfleet.demo import cli
-from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, reading_j
-from bitfleet.demo.photo_demo import described
-from bitfleet.local.photo_fleet import need_of
+from bitfleet.commands import demo as demo_command
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
-from bitfleet.samples import handwritten
+from bitfleet.simulation.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, reading_j
+from bitfleet.simulation.demo.photo_demo import described
+from bitfleet.simulation.local.photo_fleet import need_of
+from bitfleet.simulation.samples import handwritten
 
-DEMO = Path(cli.__file__)
+DEMO = Path(demo_command.__file__)
 FIXED_COSTS = """
 import sys
 
@@ -242,7 +242,7 @@ def test_a_wrong_option_is_reported(
     """Calls the command's entry point directly, to avoid a process for each case."""
     monkeypatch.setattr(sys, "argv", [*demo(tmp_path)[1:], *arguments])
     with pytest.raises(SystemExit) as ended:
-        cli.main()
+        demo_command.main()
     told = "".join([*capfd.readouterr(), str(ended.value)])
     assert ended.value.code not in {0, None}
     assert complaint in told

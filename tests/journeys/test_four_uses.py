@@ -25,9 +25,9 @@ from bitfleet.edge.measure.document import read_document
 from bitfleet.edge.measure.ladder import NoLadder, ladder_of_fleet
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.system.first_boot.boot_file import BootFile
-from bitfleet.local.photo_fleet import PhotoFleet
-from bitfleet.local.processes import bitfleet_command
 from bitfleet.protocol.codec import payload
+from bitfleet.simulation.local.photo_fleet import PhotoFleet
+from bitfleet.simulation.local.processes import bitfleet_command
 
 pytestmark = [pytest.mark.processes, pytest.mark.journey, pytest.mark.fresh_interpreter, pytest.mark.timeout(600)]
 SUBJECTS = {"door": ("person", "flower"), "yard": ("flower", "pagoda")}

@@ -19,18 +19,18 @@ from support.inputs.photographs import photographs
 from support.servers.programs import needs
 
 from bitfleet.export.source_version import INSTALLED
-from bitfleet.flash.boot_partition import find
-from bitfleet.local.photo_fleet import link
-from bitfleet.machine.extension import modules
-from bitfleet.package import source
+from bitfleet.provisioning import source
+from bitfleet.provisioning.flash.boot_partition import find
+from bitfleet.provisioning.package.extension import modules
+from bitfleet.simulation.local.photo_fleet import link
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 VERSION = "9.9.9"
 QUICKLY = {"PIP_NO_COMPILE": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 """pip reads any value of PIP_NO_COMPILE as that of `compile`."""
 IMPORTS_THE_FLEET = """
-import importlib, pkgutil, sklearn.datasets
-for package in map(importlib.import_module, ("bitfleet.aggregator", "bitfleet.demo")):
+import importlib, pkgutil, sklearn.datasets, bitfleet.commands.demo
+for package in map(importlib.import_module, ("bitfleet.aggregator", "bitfleet.simulation.demo")):
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
         importlib.import_module(module.name)
 """

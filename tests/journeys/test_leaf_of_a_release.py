@@ -12,8 +12,8 @@ from support.inputs.photographs import photographs
 from support.servers.programs import needs
 
 from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError
-from bitfleet.local.photo_fleet import link
-from bitfleet.local.processes import AggregatorApi, Children
+from bitfleet.simulation.local.photo_fleet import link
+from bitfleet.simulation.local.processes import AggregatorApi, Children
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 WITHIN_S = 300.0

@@ -22,7 +22,6 @@ from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE
 from bitfleet.edge.connection.membership import KEY_FILE, device_key
 from bitfleet.edge.storage.opened_rounds import OpenedRounds
-from bitfleet.local.processes import AggregatorApi, Children
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.precision import FP32
@@ -32,6 +31,7 @@ from bitfleet.protocol.privacy.device_set import DeviceSet, open_seeds
 from bitfleet.protocol.privacy.masked_update import read
 from bitfleet.protocol.privacy.masks import MaskedSum, sum_of_masks
 from bitfleet.protocol.wire.identity import Identity
+from bitfleet.simulation.local.processes import AggregatorApi, Children
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 DEVICES = ("attic", "cellar", "kitchen")

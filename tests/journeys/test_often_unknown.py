@@ -10,8 +10,8 @@ import pytest
 from PIL import Image
 from support.inputs.photographs import photographs
 
-from bitfleet.local.photo_fleet import PhotoFleet, infer
-from bitfleet.local.processes import bitfleet_command
+from bitfleet.simulation.local.photo_fleet import PhotoFleet, infer
+from bitfleet.simulation.local.processes import bitfleet_command
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
 JOB = {"precisions": ["W8A8"], "gather_s": 0, "flips": "none", "training_share": 0}

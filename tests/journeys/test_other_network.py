@@ -18,8 +18,8 @@ import bitfleet
 from bitfleet.aggregator.config import Config, load
 from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from bitfleet.edge.storage.files import MODELS_FOLDER
-from bitfleet.local.photo_fleet import link
 from bitfleet.protocol.networks import DEFAULT_NETWORK
+from bitfleet.simulation.local.photo_fleet import link
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 BITFLEET = Path(sys.executable).with_name("bitfleet")

@@ -24,9 +24,9 @@ from support.servers.programs import needs, skip_outside_ci
 from bitfleet.aggregator.jobs.private import Private
 from bitfleet.aggregator.storage.tables import Round, Update
 from bitfleet.export.calibration import synthetic
-from bitfleet.local.in_process import Clock
 from bitfleet.protocol.wire.envelope import Stamp
 from bitfleet.protocol.wire.messages import MaskRequest, ModelOffer
+from bitfleet.simulation.local.in_process import Clock
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

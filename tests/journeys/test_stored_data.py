@@ -57,13 +57,13 @@ from bitfleet.edge.system.account import Account, _newest
 from bitfleet.edge.system.budget import read_offered
 from bitfleet.edge.system.power import traffic, wakes
 from bitfleet.edge.system.power.battery import Battery
-from bitfleet.local.processes import Children
 from bitfleet.protocol.classifier import flips as flip_rules
 from bitfleet.protocol.codec.payload import read
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.costs.energy import MJ_PER_J
 from bitfleet.protocol.model import weight_patch
 from bitfleet.protocol.wire.messages import Offer
+from bitfleet.simulation.local.processes import Children
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -16,14 +16,14 @@ from support.servers.mqtt_client import eventually
 import bitfleet
 from bitfleet.aggregator.config import load
 from bitfleet.export.shapes import shape_faults
-from bitfleet.local.photo_fleet import link
-from bitfleet.local.processes import bitfleet_command
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import OF_AGENTS, Precision
 from bitfleet.protocol.networks import PRETRAINED, parse
 from bitfleet.protocol.targets.forms import TARGETS
 from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.simulation.local.photo_fleet import link
+from bitfleet.simulation.local.processes import bitfleet_command
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 OUT = Path("out")

@@ -45,11 +45,11 @@ EXAMPLE = "example.py"
 NOT_RUN = {
     "scripts/demo": "tests/journeys/test_demo.py runs it",
     "scripts/test": "runs this test",
-    "bitfleet service install": "needs systemd; tests/scripts/test_service.py",
-    "bitfleet compare ": "trains for minutes or hours; tests/scripts/test_compare.py",
+    "bitfleet service install": "needs systemd; tests/scripts/commands/test_service.py",
+    "bitfleet compare ": "trains for minutes or hours; tests/scripts/simulation/test_compare.py",
     "bitfleet doctor --report": "takes a minute; tests/edge/measure/board_check",
-    "bitfleet flash ": "writes cards and sets up boards; tests/scripts/flash",
-    "scripts/package deb": "downloads libraries for other processors; tests/scripts/package/test_package.py",
+    "bitfleet flash ": "writes cards and sets up boards; tests/scripts/provisioning/flash",
+    "scripts/package deb": "downloads libraries for other processors; tests/scripts/provisioning/package",
     "scripts/package bundle": "likewise",
     "openssl pkeyutl -verify ": "needs a release; tests/scripts/test_release.py",
     "sha256sum --check ": "likewise",
@@ -83,7 +83,7 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "bitfleet learn ~/pictures": lambda _: "bitfleet learn ~/pictures --start small",
     "bitfleet pick ~/card": lambda _: "bitfleet pick ~/card --model w8.onnx",  # instead of downloading a network
     "bitfleet learn digits": lambda _: "bitfleet learn digits --start small",
-    "--best": lambda _: "--best --minutes 0.01",  # tests/scripts/test_best.py searches
+    "--best": lambda _: "--best --minutes 0.01",  # tests/scripts/learning/test_best.py searches
     'learn("pictures"': lambda _: 'learn("pictures", start="small"',
     "rounds=12, last=1, seeds=[0, 1, 2]": lambda _: "rounds=1, pictures=100, workers=0",
     "Ternary --rounds 10": lambda _: "Ternary --rounds 1 --workers 1",
@@ -106,7 +106,9 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "weights-9.bf": lambda reader: first_weights(reader.home),
     "model-9-W8A8.onnx": lambda reader: next((reader.home / "out").glob("model-*-W8A8.onnx")).name,
     "rpicam-vid -t 0 --width 640 --height 480 --codec yuv420 -o -": lambda _: "head -c 921600 /dev/zero",  # two frames
-    "scripts/package key": lambda _: f"{sys.executable} -m bitfleet.package key",  # scripts make an environment
+    "scripts/package key": lambda _: (
+        f"{sys.executable} -m bitfleet.provisioning.package key"
+    ),  # scripts make an environment
 }
 """Replacements for placeholders, and for text that cannot run in a test."""
 

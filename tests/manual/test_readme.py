@@ -38,9 +38,10 @@ def test_a_script_exists_and_knows_its_options(command: str) -> None:
     assert (ROOT / script).stat().st_mode & 0o111
     library = ROOT / "scripts" / "lib"
     studies = Path(script).parent.name == "reproduce"
-    installed = ROOT / "scripts" / "bitfleet" / Path(script).name.replace("simulate", "simulation")
-    folder = library / "reproduce" if studies else installed if installed.is_dir() else library / Path(script).name
-    files = folder.rglob("*.py") if folder.is_dir() else [folder.with_suffix(".py")]
+    folder = library / "reproduce" if studies else library / Path(script).name
+    files = [*folder.rglob("*.py"), folder.with_suffix(".py")]
+    for program in re.findall(r"scripts/bitfleet/[\w/]+(?=\.py)", (ROOT / script).read_text()):
+        files += ROOT.glob(f"{program}*.py")  # with the file of its options, if it has one
     source = "".join(file.read_text() for file in files if file.exists())
     for option in (word for word in rest if word.startswith("--")):
         assert option in source or f"{option.removeprefix('--')}:" in source

@@ -13,7 +13,7 @@ from support.inputs.photographs import photographs
 import bitfleet
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.export.calibration import synthetic
-from bitfleet.local.photo_fleet import link
+from bitfleet.simulation.local.photo_fleet import link
 
 
 def program(page: str, file: str) -> str:

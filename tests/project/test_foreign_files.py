@@ -19,7 +19,6 @@ from typer import Typer
 from typer.testing import CliRunner
 
 from bitfleet.common.text import OneLine, markdown
-from bitfleet.demo import launch
 from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.commands.agent import _report
 from bitfleet.edge.commands.doctor import check_data
@@ -29,10 +28,11 @@ from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.export.passes import to_onnx
 from bitfleet.export.writer import attach_metadata
-from bitfleet.flash import FlashError
-from bitfleet.flash.pi_os import network_config
-from bitfleet.flash.wifi import WiFi
 from bitfleet.protocol.model.precision import Precision
+from bitfleet.provisioning.flash import FlashError
+from bitfleet.provisioning.flash.pi_os import network_config
+from bitfleet.provisioning.flash.wifi import WiFi
+from bitfleet.simulation.demo import launch
 
 EXAMPLES = settings(max_examples=6, derandomize=True, database=None, phases=[Phase.explicit, Phase.generate])
 W8A8 = Precision(8, 8)

@@ -12,9 +12,9 @@ from support.commands.documents import ROOT
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from bitfleet.local import processes
-from bitfleet.local.photo_fleet import PhotoFleet, link
-from bitfleet.package.slot import requirements
+from bitfleet.provisioning.package.slot import requirements
+from bitfleet.simulation.local import processes
+from bitfleet.simulation.local.photo_fleet import PhotoFleet, link
 
 EXTRAS = ("local-fleet", "camera", "postgres", "notify")
 """All that users run, except PyTorch and the tools that build the agent's package."""

@@ -25,10 +25,9 @@ from bitfleet.edge.measure.ladder import ladder_of_listing
 from bitfleet.edge.measure.marks import Mark, marks_of
 from bitfleet.edge.measure.whole_picture import with_reading
 from bitfleet.export import prediction
-from bitfleet.local import rung_costs
-from bitfleet.local.attempt import days_of, within_limits
-from bitfleet.local.rung_maker import NoFit
-from bitfleet.local.stand_in import BIRTH
+from bitfleet.learning import rung_costs
+from bitfleet.learning.attempt import days_of, within_limits
+from bitfleet.learning.rung_maker import NoFit
 from bitfleet.model import Measurement, Rung
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import board_of
@@ -40,6 +39,7 @@ from bitfleet.protocol.wire.ladder import LadderListing, TimingFile
 from bitfleet.protocol.wire.messages import FrameCost
 from bitfleet.protocol.wire.schema import from_map, to_map
 from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
+from bitfleet.simulation.local.stand_in import BIRTH
 
 RESNET = networks.parse(NETWORK)
 LADDER = tuple(map(parse_rung, RUNGS))

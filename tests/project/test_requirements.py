@@ -7,7 +7,7 @@ from packaging.requirements import Requirement
 from support.commands.documents import ROOT, commands
 
 from bitfleet.commands.table import COMMANDS
-from bitfleet.package.slot import TOOLS, requirements
+from bitfleet.provisioning.package.slot import TOOLS, requirements
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/guides/install.md"])

@@ -12,9 +12,9 @@ import pytest
 from bitfleet.aggregator import health
 from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts
 from bitfleet.edge.system.kernels import COST, cost_of_missing_kernels
-from bitfleet.machine import extension
-from bitfleet.package.slot import copy_agent
 from bitfleet.protocol.wire.messages import Fault
+from bitfleet.provisioning.package import extension
+from bitfleet.provisioning.package.slot import copy_agent
 
 MACH_O = bytes.fromhex("cffaedfe")
 DOCTOR = """

@@ -85,9 +85,9 @@ class Place:
         for file in (*kernels, "protocol/operators/native/a.c", "protocol/operators/native/b/b.c"):
             (self.clone / file).parent.mkdir(parents=True, exist_ok=True)
             (self.clone / file).touch()
-        for name, source in {"demo": '"""A demo."""\n', "simulation": SHOWS_TORCH}.items():
-            (self.clone / "scripts" / "bitfleet" / name).mkdir(parents=True)
-            (self.clone / "scripts" / "bitfleet" / name / "cli.py").write_text(source)
+        (commands := self.clone / "scripts" / "bitfleet" / "commands").mkdir()
+        (commands / "demo.py").write_text('"""A demo."""\n')
+        (commands / "simulate.py").write_text(SHOWS_TORCH)
         (self.clone / "pyproject.toml").write_text(PYPROJECT)
         (self.clone / "backend.py").write_text(BACKEND + inspect.getsource(write))
         self.registry, self.pytorch, self.known = folder / "registry", folder / "pytorch", folder / "known"

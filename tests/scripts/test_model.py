@@ -25,8 +25,8 @@ import bitfleet
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.export.calibration import synthetic
 from bitfleet.export.card import card
-from bitfleet.local.photo_fleet import link
 from bitfleet.protocol.operators import onnx_file
+from bitfleet.simulation.local.photo_fleet import link
 
 KINDS = ("flower", "pagoda", "person")
 HOSTILE = "=1+1<img src=x onerror=alert(1)>.png"

@@ -24,12 +24,12 @@ from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.spelling import NETWORKS
 from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
-from bitfleet.local.photo_fleet import link
 from bitfleet.protocol.model.rungs import LISTED_FAMILIES
 from bitfleet.protocol.networks import PRETRAINED, parse
 from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
+from bitfleet.simulation.local.photo_fleet import link
 
 RESNET, MOBILENET, _ = (Path(each.source.repository) for each in PRETRAINED.values())
 PICTURES = {"a": ("flower", "pagoda"), "b": ("flower", "person")}

@@ -16,11 +16,11 @@ from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.learning import birth_of
-from bitfleet.local.fleets import fleet_settings
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
+from bitfleet.learning.fleets import fleet_settings
 from bitfleet.protocol.classifier.linear import Counts, count_results
 from bitfleet.protocol.classifier.questions import split
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
 
 pytestmark = pytest.mark.scenario
 LABELS = {

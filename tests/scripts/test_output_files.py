@@ -13,7 +13,7 @@ from support.inputs.photographs import photographs
 import bitfleet
 from bitfleet.common.files.outputs import open_output
 from bitfleet.export.calibration import synthetic
-from bitfleet.local.photo_fleet import link
+from bitfleet.simulation.local.photo_fleet import link
 
 pytestmark = pytest.mark.processes
 BITFLEET = Path(sys.executable).with_name("bitfleet")

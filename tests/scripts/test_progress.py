@@ -5,8 +5,8 @@ import time
 
 from rich.console import Console
 
+from bitfleet.common import status_line
 from bitfleet.common.progress import ProgressLog, StepTimer
-from bitfleet.local import status_line
 
 
 def test_the_time_left_follows_from_the_speed_of_the_step() -> None:

@@ -9,8 +9,8 @@ import yaml
 from release import app, documents
 from support.servers.programs import needs
 
-from bitfleet.package.wheels import PackageError
 from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.provisioning.package.wheels import PackageError
 
 CHANGELOG = (
     "# Changelog\n\n## 0.3.0, not released yet\n\nNext.\n\n## 0.2.0, 7 January 2027\n\n### Models\n\n- Faster.\n"

@@ -12,7 +12,7 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 from bitfleet.datasets import DataError
-from bitfleet.local.photo_fleet import link
+from bitfleet.simulation.local.photo_fleet import link
 
 SITE = Site("door", np.arange(60), np.arange(60, 90))
 FEATURES_AI = np.random.default_rng(0).normal(size=(90, 8)).astype(np.float32)

@@ -12,10 +12,10 @@ import typer
 
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import Table, say
-from bitfleet.local.rung_costs import PREDICTED
-from bitfleet.local.search import USUAL_MINUTES, networks_to_try
-from bitfleet.local.search_costs import SearchCosts, download_mb
-from bitfleet.local.search_rules import is_frozen
+from bitfleet.learning.rung_costs import PREDICTED
+from bitfleet.learning.search import USUAL_MINUTES, networks_to_try
+from bitfleet.learning.search_costs import SearchCosts, download_mb
+from bitfleet.learning.search_rules import is_frozen
 from bitfleet.model import Model
 from bitfleet.protocol.costs.ranges import as_range
 

@@ -8,13 +8,7 @@ import matplotlib as mpl  # noqa: F401 (a missing extra is reported before hours
 import typer
 
 import bitfleet
-from bitfleet.commands.warnings import warnings_shown
-from bitfleet.common.files.formats import JSON
-from bitfleet.common.tables import EXCEL_WITHOUT_TABLE
-from bitfleet.common.terminal import console, say
-from bitfleet.comparing import PUBLISHED, FromScratch
-from bitfleet.simulation import SimulationError, comparison
-from bitfleet.simulation.cli import (
+from bitfleet.commands.simulate import (
     FOLDER,
     PARTITION_HELP,
     BaselinesOption,
@@ -26,6 +20,13 @@ from bitfleet.simulation.cli import (
     write_file,
     write_rounds,
 )
+from bitfleet.common.files.formats import JSON
+from bitfleet.common.status_line import warnings_shown
+from bitfleet.common.tables import EXCEL_WITHOUT_TABLE
+from bitfleet.common.terminal import console, say
+from bitfleet.comparing import PUBLISHED, FromScratch
+from bitfleet.simulation import comparison
+from bitfleet.simulation.setup import SimulationError
 
 OWN: Final = "Your own system: options as for simulate; a method may be FILE.py:CLASS"
 FLEET: Final = "The simulated fleet"

@@ -14,18 +14,17 @@ from bitfleet import learning
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.commands import best_model
 from bitfleet.commands.model_file import ModelFile
-from bitfleet.commands.warnings import warnings_shown
 from bitfleet.common.files.formats import HTML, ONNX
 from bitfleet.common.files.outputs import LEARNED, check_output
 from bitfleet.common.spelling import NETWORKS, spell
+from bitfleet.common.status_line import status_line, warnings_shown
 from bitfleet.common.terminal import Table, console, say
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import LabelledPictures
 from bitfleet.errors import Error, as_error
 from bitfleet.export.read_back import exported_facts
-from bitfleet.local.rung_costs import PREDICTED
-from bitfleet.local.search import USUAL_MINUTES
-from bitfleet.local.status_line import status_line
+from bitfleet.learning.rung_costs import PREDICTED
+from bitfleet.learning.search import USUAL_MINUTES
 from bitfleet.model import Model, OnProgress, load, path_of
 from bitfleet.protocol.classifier.learned import losses
 from bitfleet.protocol.classifier.metadata import PREFIX

@@ -15,6 +15,7 @@ from bitfleet.commands.with_model import agent_state
 from bitfleet.common.entry import lacking
 from bitfleet.common.files.outputs import LEARNED
 from bitfleet.common.number_formats import plural
+from bitfleet.common.status_line import status_line
 from bitfleet.common.terminal import console, say, say_note
 from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import PICTURES, pictures_of, split_column
@@ -30,7 +31,6 @@ from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.inference.sources import examples_below
 from bitfleet.edge.storage.files import MODELS_FOLDER
 from bitfleet.errors import Error
-from bitfleet.local.status_line import status_line
 from bitfleet.protocol.classifier.metadata import facts_in, parse_class_names
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.precision import Float32
@@ -184,8 +184,8 @@ def _default_network(stack: ExitStack) -> Path:
     """Return the file with which a new fleet computes features. It lasts as long as `stack`."""
     try:
         from bitfleet.aggregator.models import backbone, versions
-        from bitfleet.local.fleets import fleet_folder, fleet_settings
-        from bitfleet.local.in_process import Aggregator
+        from bitfleet.learning.fleets import fleet_folder, fleet_settings
+        from bitfleet.simulation.local.in_process import Aggregator
     except ModuleNotFoundError as error:
         raise Error(lacking(error, "picking without a model", "local-fleet") or str(error)) from error
     folder = stack.enter_context(fleet_folder())

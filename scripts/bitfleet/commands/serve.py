@@ -75,7 +75,7 @@ def serve(
 def _card_maker(package: Path | None) -> "CardMaker | None":
     if is_container_image():
         return None  # it cannot build the agent's package
-    from bitfleet.flash.download import Downloads
+    from bitfleet.provisioning.flash.download import Downloads
 
     return Downloads([package] if package else [])
 

@@ -73,7 +73,7 @@ _AGENT: Final = _of(
 
 COMMANDS: Final[Mapping[str, Entry]] = {
     "demo": Entry(
-        HERE, "Watch a fleet learn one model at several precisions.", "local-fleet", "bitfleet.demo.cli:demo"
+        HERE, "Watch a fleet learn one model at several precisions.", "local-fleet", "bitfleet.commands.demo:demo"
     ),
     "learn": Entry(
         HERE, "Make an ONNX model from folders of pictures.", "local-fleet", "bitfleet.commands.learn:learn"
@@ -87,7 +87,7 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     ),
     "run": Entry(FLEET, "Run the agent on a device.", "edge", "bitfleet.edge.commands.agent:run"),
     "camera": Entry(FLEET, "Label and classify a camera's pictures.", "edge", "bitfleet.edge.commands.camera:camera"),
-    "flash": Entry(FLEET, "Set up SD cards and Jetsons that join the fleet.", "edge", "bitfleet.flash.cli:app"),
+    "flash": Entry(FLEET, "Set up SD cards and Jetsons that join the fleet.", "edge", "bitfleet.commands.flash:app"),
     "token": Entry(FLEET, "Create a token for new devices.", "aggregator", f"{_A}.users:token"),
     "open": Entry(FLEET, "Sign in to the web page.", "aggregator", f"{_A}.fleet:open_page"),
     "status": Entry(FLEET, "Show the fleet's health.", "aggregator", f"{_A}.fleet:status"),
@@ -104,7 +104,7 @@ COMMANDS: Final[Mapping[str, Entry]] = {
         RESEARCH, "Compare published systems on your data.", "local-fleet", "bitfleet.commands.compare:compare"
     ),
     "simulate": Entry(
-        RESEARCH, "Simulate a fleet with any settings.", "local-fleet", "bitfleet.simulation.cli:simulate"
+        RESEARCH, "Simulate a fleet with any settings.", "local-fleet", "bitfleet.commands.simulate:simulate"
     ),
 }
 

@@ -59,7 +59,7 @@ def _ladder_files(architecture: str, parent: Path) -> Mapping[str, Path]:
     from bitfleet.edge.measure.ladder import NoLadder
 
     try:
-        from bitfleet.local.ladder_files import ladder_files
+        from bitfleet.commands.ladder_files import ladder_files
 
         return ladder_files(architecture, parent)
     except ModuleNotFoundError as error:

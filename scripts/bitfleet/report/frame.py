@@ -8,7 +8,7 @@ from bitfleet.protocol.text import printable
 
 
 def filled(template: str, /, **values: object) -> str:
-    """Render a template, named by its path in the package. Values are escaped unless they are marked as safe."""
-    environment = Environment(loader=FileSystemLoader(Path(__file__).parents[1]), autoescape=True)
+    """Render a template of this folder. Values are escaped unless they are marked as safe."""
+    environment = Environment(loader=FileSystemLoader(Path(__file__).parent), autoescape=True)
     environment.filters["printable"] = printable
     return environment.get_template(template).render(values)

@@ -29,7 +29,7 @@ MATRIX_CLASSES: Final = 40
 """A larger confusion matrix cannot be read."""
 
 
-def render(model: Model, evaluation: Evaluation | None, template: str = "report/model.html.j2", **more: object) -> str:
+def render(model: Model, evaluation: Evaluation | None, template: str = "model.html.j2", **more: object) -> str:
     """Return the report. Another `template` extends the usual one, and gets `more` values."""
     mistakes = evaluation.mistakes if evaluation else ()
     return filled(

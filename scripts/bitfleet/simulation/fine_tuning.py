@@ -10,11 +10,11 @@ from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage import tables
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.steps import Steps
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.tasks import is_tuning, kind_of
 from bitfleet.simulation.fleet_log import FleetLog
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.steps import Steps
 from bitfleet.simulation.setup import SimulationError
 
 DEVICES: Final = 3

@@ -20,13 +20,13 @@ from bitfleet.aggregator.rounds.adaptive_rates import air_mj
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model, Round, Update
-from bitfleet.local.in_process import Aggregator
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.costs.energy import MJ_PER_J, inference_energy
 from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.tasks import update_architecture
+from bitfleet.simulation.local.in_process import Aggregator
 from bitfleet.simulation.setup import SimulationError
 from bitfleet.simulation.summary import SystemResult, totals_of
 

@@ -19,8 +19,8 @@ import cloudpickle
 
 from bitfleet.aggregator.jobs.pretrained.network import CONFIG
 from bitfleet.aggregator.models.initial_model import origin_of
-from bitfleet.machine.description import versions
-from bitfleet.package import source
+from bitfleet.provisioning import source
+from bitfleet.provisioning.machine import installed_versions
 from bitfleet.simulation.kept import digest_of
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.setup import Setup
@@ -36,7 +36,7 @@ def software() -> str:
     digest = sha256()
     for path in sorted({path for folder in SOURCES for path in folder.rglob("*.py")}):
         digest.update(path.read_bytes())
-    packages = [f"{name} {version}" for name, version in versions(PACKAGES).items()]
+    packages = [f"{name} {version}" for name, version in installed_versions(PACKAGES).items()]
     return ", ".join([*packages, f"sources {digest.hexdigest()[:8]}"])
 
 

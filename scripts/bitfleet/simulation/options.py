@@ -16,11 +16,11 @@ from bitfleet.common.spelling import spell
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.precision import join, parse_several
 from bitfleet.protocol.privacy import votes
-from bitfleet.samples import FASHION_MNIST
-from bitfleet.simulation import clients, default_fleet
+from bitfleet.simulation import clients, pretrained
 from bitfleet.simulation.arguments import checked
 from bitfleet.simulation.pictures import DIGITS, FASHION, has_colour
 from bitfleet.simulation.pretrained_comparison import trainings_of
+from bitfleet.simulation.samples import FASHION_MNIST
 from bitfleet.simulation.setup import TIERS, Setup, SimulationError, Tier
 
 log = logging.getLogger("bitfleet")
@@ -103,7 +103,7 @@ def _pretrained(preset: str | None, given: Mapping[str, Any]) -> dict[str, Any]:
         usual["pictures"] = 0
     if preset and PRESETS[preset].precisions and "evaluate" not in given:
         (usual["precision"],) = trainings_of(PRESETS[preset], ())
-    return default_fleet.completed(usual | dict(given), preset)
+    return pretrained.completed(usual | dict(given), preset)
 
 
 def _of_own_clients(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -21,9 +21,9 @@ import numpy.typing as npt
 from bitfleet.datasets import DataError, Dataset, split
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import Shape
-from bitfleet.samples import deal
 from bitfleet.simulation.clients import FOLDERS, DataSplit, is_own, read_clients
 from bitfleet.simulation.pictures import HELD_OUT, SPLIT_SEED, published_test, read_training
+from bitfleet.simulation.samples import deal
 from bitfleet.simulation.seeds import generator
 from bitfleet.simulation.setup import POOLED, Setup, SimulationError
 

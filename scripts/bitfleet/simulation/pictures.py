@@ -19,7 +19,7 @@ from bitfleet.datasets.source import StoredArray, StoredFiles, in_fleet
 from bitfleet.protocol.classifier.class_names import spelled_as
 from bitfleet.protocol.classifier.unsorted import is_unsorted
 from bitfleet.protocol.model.architecture import Shape
-from bitfleet.samples import FASHION_MNIST, handwritten
+from bitfleet.simulation.samples import FASHION_MNIST, handwritten
 
 DIGITS: Final = "digits"
 FASHION: Final = "fashion-mnist"

@@ -14,7 +14,7 @@ from bitfleet.protocol.model.precision import Precision
 from bitfleet.simulation.checkpoint import CheckpointFolder
 from bitfleet.simulation.evaluation import model_file
 from bitfleet.simulation.partition import fleet_of, gather
-from bitfleet.simulation.run import final_model
+from bitfleet.simulation.runner import final_model
 from bitfleet.simulation.setup import POOLED, Outcome, Setup
 from bitfleet.simulation.summary import ClientResult, SystemResult, totals_of
 

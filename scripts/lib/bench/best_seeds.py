@@ -31,7 +31,7 @@ class SeededRun(NamedTuple):
 
 def training_seed(seed: int) -> AbstractContextManager[object]:
     """Vary the randomness of `learn`, which follows from the name of its device."""
-    return patch("bitfleet.local.lone_device.DEFAULT_NAME", f"seed-{seed}")
+    return patch("bitfleet.simulation.local.lone_device.DEFAULT_NAME", f"seed-{seed}")
 
 
 def run_with_seed(data: Path, seed: int) -> SeededRun:

@@ -22,8 +22,8 @@ from sklearn.datasets import load_digits
 from bench.harness import console, scratch
 from bitfleet.edge.system.account import Account
 from bitfleet.edge.system.board import processor
-from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in, infer
 from bitfleet.protocol.costs.boards import board_of
+from bitfleet.simulation.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in, infer
 
 DEVICE: Final = "meter"
 LABELLED: Final = 6

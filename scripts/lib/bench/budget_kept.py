@@ -43,11 +43,11 @@ from bitfleet.edge.inference.runtime import SLOTS_FILE, read_slots
 from bitfleet.edge.storage.files import MODELS_FOLDER
 from bitfleet.edge.system.account import Account
 from bitfleet.edge.system.board import processor
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in
-from bitfleet.local.processes import Child, bitfleet_command
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import BURST_S, DAY_S, Budget
 from bitfleet.protocol.wire.spending import BudgetUse
+from bitfleet.simulation.local.photo_fleet import Json, PhotoFleet, Photographs, found_in
+from bitfleet.simulation.local.processes import Child, bitfleet_command
 
 LEAST: Final = 0.8
 LEAST_BY_DEVICE: Final = {"kept.trainer": 0.7}

@@ -12,7 +12,7 @@ from evidence import Figure, at_most, measured
 from bench.budget_rungs import JOB, QUICK, SMALL_BUDGET_J, pictures_by_device
 from bench.harness import console, scratch
 from bitfleet.aggregator.planner.waits import Why
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs
+from bitfleet.simulation.local.photo_fleet import Json, PhotoFleet, Photographs
 
 POOR: Final = "attic"
 MAX_RATIO: Final = at_most(1.3)

@@ -21,10 +21,10 @@ from bench.budget_account import in_turn, some_pictures, write_digits
 from bench.budget_kept import TICK_S, Device, Reading
 from bench.harness import console, scratch
 from bitfleet.edge.system.account import Account
-from bitfleet.local.photo_fleet import Json, PhotoFleet, found_in, need_of
-from bitfleet.local.processes import Child
 from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.costs.picture_price import BOOKED
+from bitfleet.simulation.local.photo_fleet import Json, PhotoFleet, found_in, need_of
+from bitfleet.simulation.local.processes import Child
 
 NAMES: Final = ("door", "attic", "yard")
 JOB: Final = {"medium": "ethernet", "training_share": 0.0, "flips": "none", "gather_s": 5.0}

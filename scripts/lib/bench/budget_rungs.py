@@ -14,8 +14,8 @@ from evidence import Figure, at_most, measured
 
 from bench.budget_account import some_pictures, write_digits
 from bench.harness import console, scratch
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
 from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.simulation.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
 
 NAMES: Final = ("attic", "door", "yard")
 SMALL_BUDGET_J: Final = 3000

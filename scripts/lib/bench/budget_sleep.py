@@ -29,8 +29,8 @@ from bitfleet.edge.inference.runtime import SLOTS_FILE, read_slots
 from bitfleet.edge.storage.files import MODELS_FOLDER
 from bitfleet.edge.system.first_boot.boot_file import to_toml
 from bitfleet.edge.system.power import wakes
-from bitfleet.local.photo_fleet import PhotoFleet
-from bitfleet.local.processes import Child, ProcessFailed, bitfleet_command
+from bitfleet.simulation.local.photo_fleet import PhotoFleet
+from bitfleet.simulation.local.processes import Child, ProcessFailed, bitfleet_command
 
 JOB: Final = {"training_share": 0.0}
 CLASSES: Final = {"day": ("flower", "park"), "night": ("negative", "park")}

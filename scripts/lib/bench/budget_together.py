@@ -23,12 +23,12 @@ from bench.harness import console, scratch
 from bitfleet.common.terminal import shown
 from bitfleet.edge.system.account import Account
 from bitfleet.edge.training.process import _NORMAL_PRIORITY
-from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet, Photographs, found_in
 from bitfleet.model import load
 from bitfleet.protocol.costs.budget import BURST_S, DAY_S
 from bitfleet.protocol.costs.energy import MJ_PER_J
 from bitfleet.protocol.costs.picture_price import BOOKED
 from bitfleet.protocol.wire.spending import NOTHING, Spending
+from bitfleet.simulation.local.photo_fleet import TRAINING_S, Json, PhotoFleet, Photographs, found_in
 
 RUNGS: Final = dict(zip(NAMES, ("W8A8", "W4A4@128", "W1A4@64"), strict=True))
 PICTURES_PER_S: Final = 5

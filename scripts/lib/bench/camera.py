@@ -56,13 +56,13 @@ from bitfleet.edge.camera.smoothing import WINDOW, Smoother
 from bitfleet.edge.camera.watching import SIDE, Watcher
 from bitfleet.edge.settings.camera import WHOLE
 from bitfleet.learning import new_network
-from bitfleet.local.photo_fleet import PhotoFleet, infer
-from bitfleet.local.processes import Children, cpu_s
-from bitfleet.machine import installed
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.classifier.feature_sums import FOLDS
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.model.precision import Float32
+from bitfleet.provisioning import machine
+from bitfleet.simulation.local.photo_fleet import PhotoFleet, infer
+from bitfleet.simulation.local.processes import Children, cpu_s
 
 PICTURES: Final = 200
 SEEDS: Final = range(3)
@@ -302,7 +302,7 @@ def _journey(trial: Trial) -> Iterator[Figure]:
         yard, _ = fleet.move_in("yard", Scenes(trial.beside, 11), "snapshot", every_s=1.0)
         door.play(camera, lawn.many(9 * PICTURES, night=0), round(PICTURES * (1 - scenes.NIGHT)))
         door.play(camera, lawn.many(9 * PICTURES, night=1), PICTURES)
-        browser = playwright.chromium.launch(executable_path=installed.find("chromium-headless-shell"))
+        browser = playwright.chromium.launch(executable_path=machine.find_program("chromium-headless-shell"))
         (page := browser.new_page(viewport=PHONE)).goto(door.link)
         clicks = door.label_all(page)
         clicked_s = time.monotonic()

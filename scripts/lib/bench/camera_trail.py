@@ -29,10 +29,10 @@ from bitfleet.edge.camera.page.rows import rows_of
 from bitfleet.edge.camera.watching import Watcher
 from bitfleet.edge.settings.camera import Region
 from bitfleet.edge.storage.files import CAMERA_FOLDER
-from bitfleet.local.processes import Children
-from bitfleet.machine import installed
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.classifier.questions import qualified
+from bitfleet.provisioning import machine
+from bitfleet.simulation.local.processes import Children
 
 EARLY: Final = 600
 """The owner labels what is kept of this many frames."""
@@ -98,7 +98,7 @@ def story(files: Sequence[Path], folder: Path, job: Mapping[str, Any]) -> Iterat
     early = frames[: len(frames) // 2 : 2]
     later = frames[len(frames) // 2 :: 5]
     with Journey(folder, job) as fleet, sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=installed.find("chromium-headless-shell"))
+        browser = playwright.chromium.launch(executable_path=machine.find_program("chromium-headless-shell"))
         found = play(fleet, browser.new_page(viewport=PHONE), early, later)
         leaks = len(fleet.leaks())
     yield measured("story.clicks", found.clicks, "clicks", note=f"for two questions about {len(early)} frames")

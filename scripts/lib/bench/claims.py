@@ -21,8 +21,8 @@ from PIL import Image
 
 from bench.harness import console, finish, limited, options, scratch
 from bitfleet.common.terminal import shown
-from bitfleet.local.photo_fleet import Json, PhotoFleet, infer, percent
 from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.simulation.local.photo_fleet import Json, PhotoFleet, infer, percent
 
 MAX_GAP: Final = at_most(8)
 SURE: Final = 0.9

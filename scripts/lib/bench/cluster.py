@@ -23,7 +23,8 @@ from distributed import LocalCluster
 from evidence import Figure, at_least, at_most, measured
 
 from bench.harness import finish, in_new_process, options, progress, resident_peak_mb, scratch
-from bitfleet.simulation import Setup, final_model, run
+from bitfleet.simulation.runner import final_model, run
+from bitfleet.simulation.setup import Setup
 
 FLEETS: Final = (100, 1_000, 10_000)
 MAX_GROWTH: Final = at_most(1.2)

@@ -20,7 +20,7 @@ from bitfleet.aggregator.storage.blobs import Blobs
 from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE
 from bitfleet.aggregator.storage.store import JobSession, Store, StoreReader
 from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, DeviceSums, Export, Model, Round, RoundCode
-from bitfleet.local.processes import AggregatorApi, configure, cpu_s
+from bitfleet.simulation.local.processes import AggregatorApi, configure, cpu_s
 
 LEAVES: Final = 2
 WITHIN_S: Final = 3600.0

@@ -29,7 +29,7 @@ from bitfleet.aggregator.scheduler.ladder.wanted_sums import DEVICE_PACE_S, LEAS
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.history import HOUR_S
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Update
-from bitfleet.local.processes import AggregatorApi, AggregatorApiError
+from bitfleet.simulation.local.processes import AggregatorApi, AggregatorApiError
 
 FOUNDERS: Final = 30
 """Devices of each aggregator that send their own sums, and make the rungs."""

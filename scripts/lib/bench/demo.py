@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from evidence import Bound, Figure, at_least, at_most, measured
 
 from bench.harness import finish, options, scratch
-from bitfleet.package.source import ROOT
+from bitfleet.provisioning.source import ROOT
 
 NOTE: Final = "six devices, three precisions, Dirichlet 1, ResNet18 at width 0.125, digits at 32x32, one agent killed"
 CACHES: Final = ("XDG_CACHE_HOME", "PIP_CACHE_DIR", "UV_CACHE_DIR", "HF_HUB_CACHE", "HF_XET_CACHE", "MPLCONFIGDIR")

@@ -27,13 +27,13 @@ from bitfleet.datasets.picture_file import read_picture
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.export import ort
 from bitfleet.export.writer import PICTURES
-from bitfleet.local.photo_fleet import PhotoFleet, found_in
 from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
 from bitfleet.protocol.classifier.linear import LinearClassifier
 from bitfleet.protocol.model.pooling import roots_of
 from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.networks.dinov2 import DINOV2
+from bitfleet.simulation.local.photo_fleet import PhotoFleet, found_in
 
 DEVICES: Final = 3
 REPEATS: Final = 21

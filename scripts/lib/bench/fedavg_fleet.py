@@ -9,7 +9,7 @@ from bench.fedavg_runs import MB, RUNG, Costs, Outcome, PictureSet, Usage
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.storage.tables import RoundCode
-from bitfleet.local.photo_fleet import TRAINING_S
+from bitfleet.simulation.local.photo_fleet import TRAINING_S
 
 JOB: Final = {"precisions": [TOP_RUNG, RUNG], "training_share": 1.0}
 """A default fleet would also offer other rungs, and rest between two runs."""

@@ -24,11 +24,11 @@ from bitfleet.datasets import Dataset, load
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.export.foreign.checkpoint import read_checkpoint
 from bitfleet.export.writer import LOGITS, PICTURES
-from bitfleet.local.photo_fleet import link
 from bitfleet.model import Model
 from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.model.architecture import Shape, Tensors, crop_of
 from bitfleet.protocol.networks import DEFAULT_NETWORK
+from bitfleet.simulation.local.photo_fleet import link
 
 ROUNDS: Final = 6
 

@@ -16,7 +16,7 @@ from bench.harness import console, resident_peak_mb
 from bench.learning_pictures import photographs_of
 from bench.learning_runs import Run
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.local.photo_fleet import Photographs, found_in
+from bitfleet.simulation.local.photo_fleet import Photographs, found_in
 
 RUNG: Final = "W4A4@96"
 MB: Final = 1e6

@@ -50,12 +50,12 @@ from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.datasets import Dataset, load
 from bitfleet.edge.training.reference.trainer import train
 from bitfleet.edge.training.task import TrainingTask
-from bitfleet.local.processes import cpu_s
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.energy import MOMENT_PICTURES
 from bitfleet.protocol.model.architecture import MOMENTS, Tensors
 from bitfleet.protocol.model.precision import FP32
-from bitfleet.samples import FASHION_MNIST, SHAPE, Fleet, gather
+from bitfleet.simulation.local.processes import cpu_s
+from bitfleet.simulation.samples import FASHION_MNIST, SHAPE, Fleet, gather
 
 LAST: Final = 10
 TEST_PICTURES: Final = 4000

@@ -28,7 +28,7 @@ from bench.harness import finish, in_new_process, limited, options, progress, re
 from bench.sizes import CLASSES, write_small_pictures
 from bitfleet.datasets import DataError
 from bitfleet.datasets.load import open_source
-from bitfleet.local.processes import ProcessFleet, cpu_s
+from bitfleet.simulation.local.processes import ProcessFleet, cpu_s
 
 NETWORK: Final = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"
 DEVICE: Final = "watcher"

@@ -39,9 +39,9 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.export import ort
 from bitfleet.export.writer import PICTURES
-from bitfleet.local.photo_fleet import found_in
 from bitfleet.protocol.networks import PRETRAINED
 from bitfleet.report import plots
+from bitfleet.simulation.local.photo_fleet import found_in
 
 PIXELS: Final = (64, 96, 128, 160, 224)
 REPEATS: Final = 31

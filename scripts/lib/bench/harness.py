@@ -20,7 +20,7 @@ from evidence import Figure, figure_table, write
 from rich.console import Console, RenderableType
 from rich.progress import track
 
-from bitfleet.package.source import ROOT
+from bitfleet.provisioning.source import ROOT
 
 T = TypeVar("T")
 

@@ -21,8 +21,8 @@ from evidence import Figure, at_most, measured
 from bench.budget_account import in_turn, some_pictures, write_digits
 from bench.budget_poor import is_fine_tuned
 from bench.harness import console, finish, options, scratch, wait
-from bitfleet.local.photo_fleet import PhotoFleet, found_in
-from bitfleet.local.processes import Child, cpu_s
+from bitfleet.simulation.local.photo_fleet import PhotoFleet, found_in
+from bitfleet.simulation.local.processes import Child, cpu_s
 
 MAX_MB: Final = at_most(125)
 MAX_CORE_PERCENT: Final = at_most(0.25)

@@ -44,7 +44,6 @@ from bitfleet.export.passes import integer_numbers, to_onnx
 from bitfleet.export.pictures import synthetic
 from bitfleet.export.weights import Weights
 from bitfleet.export.writer import attach_metadata
-from bitfleet.machine.description import machine
 from bitfleet.protocol.model.architecture import Architecture, Tensors
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
@@ -53,6 +52,7 @@ from bitfleet.protocol.networks.builder import CLASSIFIER, LAYOUT
 from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
 from bitfleet.protocol.operators.onnx_file import UINT8, with_output
 from bitfleet.protocol.targets import Form, rewritten
+from bitfleet.provisioning.machine import describe_machine
 
 PARTS: Final = ("pretrained", "mobilenet", "precisions", "start", "threads")
 REPEATS: Final = 30
@@ -181,7 +181,7 @@ def main() -> None:
                 subjects += _subjects(name, parse(SPECS[name].format(width=0.25 if arguments.quick else 1)))
     _take_turns(subjects, arguments.repeats)
     named = {(each.network, each.name): each for each in subjects}
-    has_vnni = "vnni" in machine(())["cpu"] and not arguments.avx2
+    has_vnni = "vnni" in describe_machine(())["cpu"] and not arguments.avx2
     limits = {key: at_least(least.vnni if has_vnni else least.avx2) for key, least in LIMITS.items()}
     speeds = limited(_figures(named, limits), arguments)
     others = limited(_around(arguments), arguments)

@@ -21,11 +21,11 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.inbox import BATCH
-from bitfleet.local.in_process import Aggregator, Receiver
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.messages import Message, Need, Offer, Receipt
 from bitfleet.protocol.wire.topics import Topics
+from bitfleet.simulation.local.in_process import Aggregator, Receiver
 
 FLEET: Final = Topics("cost")
 REPORTS: Final = 8

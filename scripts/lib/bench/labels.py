@@ -28,7 +28,7 @@ from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Model, Round, RoundCode, Task, TaskState, Update
 from bitfleet.common.terminal import shown
-from bitfleet.local.photo_fleet import POLL_S, PhotoFleet, Photographs, found_in, need_of
+from bitfleet.simulation.local.photo_fleet import POLL_S, PhotoFleet, Photographs, found_in, need_of
 
 DEVICES: Final = ("a", "b", "c")
 BUDGET_SHARE: Final = 0.5

@@ -35,8 +35,8 @@ from bitfleet.aggregator.planner.rungs import options as allocation
 from bitfleet.aggregator.planner.versions.regressions import Drop, Rating
 from bitfleet.common.terminal import shown
 from bitfleet.edge.system.board import processor
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
 from bitfleet.protocol.costs.budget import predicted_waiting_j
+from bitfleet.simulation.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
 
 PARTS: Final = ("budgets", "start", "tuning", "memory")
 DEVICES: Final = ("a", "b", "c")

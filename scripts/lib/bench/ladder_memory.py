@@ -15,8 +15,8 @@ from evidence import Bound, Figure, at_most, measured
 from bench.budget_poor import is_fine_tuned
 from bitfleet.datasets.memory_limit import control_groups
 from bitfleet.edge.system.memory import MEGABYTE
-from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in
-from bitfleet.local.processes import Child
+from bitfleet.simulation.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in
+from bitfleet.simulation.local.processes import Child
 
 LIMIT_MB: Final = 291
 CODE_MB: Final = 20

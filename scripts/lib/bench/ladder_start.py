@@ -13,9 +13,9 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from bitfleet.edge.storage.files import MODELS_FOLDER
-from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, found_in
-from bitfleet.local.processes import Child
 from bitfleet.protocol.operators import onnx_file
+from bitfleet.simulation.local.photo_fleet import TRAINING_S, PhotoFleet, found_in
+from bitfleet.simulation.local.processes import Child
 
 INFERENCES: Final = 864_000
 WRITTEN_MB: Final = at_most(100)

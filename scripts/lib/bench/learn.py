@@ -22,9 +22,9 @@ from PIL import Image
 
 from bench.harness import finish, limited, options, progress, scratch, timed
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.local.photo_fleet import Photographs, found_in
+from bitfleet.simulation.demo.ladder_fleet import resized_network
+from bitfleet.simulation.local.photo_fleet import Photographs, found_in
 
 FEW: Final = 8
 SOME: Final = 300

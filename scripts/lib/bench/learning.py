@@ -48,8 +48,8 @@ from bench.learning_site_trials import TRIALS
 from bitfleet.common.terminal import shown
 from bitfleet.datasets import DataError
 from bitfleet.edge.system.cores import usable_cores
-from bitfleet.package import source
 from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED
+from bitfleet.provisioning import source
 
 NOT_BY_SITE: Final = ("metered", "case", "devices", "per_class", "split", "against", "making", "workers")
 """The options that --by-site has no use for."""

@@ -26,23 +26,23 @@ from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage import tables
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.edge.inference.classifier import feature_cache
 from bitfleet.edge.storage.files import CAMERA_FOLDER
 from bitfleet.export.blas import one_thread
 from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
-from bitfleet.local.photo_fleet import Photographs
-from bitfleet.local.steps import Steps
 from bitfleet.model import Model
-from bitfleet.package import source
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier.difference import SCORE_SPREAD
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Offer
 from bitfleet.protocol.wire.tasks import is_tuning, update_architecture
+from bitfleet.provisioning import source
+from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.fine_tuning import Fleet
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
+from bitfleet.simulation.local.photo_fleet import Photographs
+from bitfleet.simulation.local.steps import Steps
 
 METERED_MB: Final = 10_000.0
 """A month's limit that is too high to affect the choice of rungs."""

@@ -18,8 +18,8 @@ from bitfleet.aggregator.models import backbone, calibrating
 from bitfleet.common.files.cache import OFF, VARIABLE
 from bitfleet.common.progress import Progress, ignore
 from bitfleet.export.workers import run_one
-from bitfleet.local.in_process import Aggregator
 from bitfleet.protocol.model.rungs import at_four_bits, needs_training, parse_rung
+from bitfleet.simulation.local.in_process import Aggregator
 
 MOST_S: Final = at_most(35)
 MOST_MB: Final = at_most(520)

@@ -12,8 +12,8 @@ import numpy as np
 
 from bench.learning_runs import Run, Score
 from bench.sets import SOURCES
-from bitfleet.local.photo_fleet import Photographs, found_in, link
 from bitfleet.model import Answer, Model
+from bitfleet.simulation.local.photo_fleet import Photographs, found_in, link
 
 CASES: Final = ("even", "sites", "disjoint")
 NOISE_PICTURES: Final = 8

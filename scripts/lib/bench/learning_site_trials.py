@@ -11,9 +11,9 @@ import numpy as np
 from bitfleet.datasets import DataError
 from bitfleet.datasets.labelled_files import labelled_files
 from bitfleet.edge.camera.picking import worth_labelling
-from bitfleet.local.photo_fleet import Photographs
 from bitfleet.protocol.classifier.feature_sums import Int64
 from bitfleet.protocol.model.precision import Float32
+from bitfleet.simulation.local.photo_fleet import Photographs
 
 COUNTS: Final = (5, 15, 40)
 """The numbers of labels between none and all."""

@@ -37,12 +37,12 @@ from bitfleet.edge.training.reference.trainer import train
 from bitfleet.edge.training.task import TrainingResult, TrainingTask
 from bitfleet.export.check import export_model
 from bitfleet.export.writer import LOGITS, PICTURES
-from bitfleet.local.processes import AggregatorApi, Child, Children
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode, encode_with_feedback, read
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
+from bitfleet.simulation.local.processes import AggregatorApi, Child, Children
 from bitfleet.simulation.partition import parts_of
 from bitfleet.simulation.seeds import seed_of
 

@@ -45,9 +45,9 @@ from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Device, Outgoing
-from bitfleet.local.processes import AggregatorApiError, cpu_s
 from bitfleet.protocol.wire.messages import Status
 from bitfleet.report.plots import svg
+from bitfleet.simulation.local.processes import AggregatorApiError, cpu_s
 
 WHOLE: Final = "resnet18:width=1,stem=3x3,input=3x32x32,classes=10"
 NARROW: Final = "resnet18:width=0.125,stem=3x3,input=3x32x32,classes=10"

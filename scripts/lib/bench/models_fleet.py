@@ -8,10 +8,10 @@ from tempfile import TemporaryDirectory
 
 from bitfleet.aggregator import config
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
+from bitfleet.simulation.demo.ladder_fleet import resized_network
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
 
 
 @dataclass(frozen=True)

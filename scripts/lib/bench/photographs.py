@@ -33,8 +33,8 @@ from PIL import Image, ImageOps
 from bench.harness import console, finish, limited, options, scratch
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.common.terminal import shown
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
-from bitfleet.local.processes import Child, cpu_s
+from bitfleet.simulation.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
+from bitfleet.simulation.local.processes import Child, cpu_s
 
 BEST: Final = "W8A8"
 MIN_RIGHT: Final = at_least(88)

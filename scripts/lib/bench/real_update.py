@@ -9,7 +9,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.samples import SHAPE, gather
+from bitfleet.simulation.samples import SHAPE, gather
 
 PRECISION = "W4A8"
 FULL_WIDTH = f"resnet18:width=1,stem=3x3,input={'x'.join(map(str, SHAPE))},classes=10"

@@ -28,10 +28,10 @@ from bitfleet.aggregator.models import evaluation
 from bitfleet.common.terminal import shown
 from bitfleet.export.blas import one_thread
 from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
 from bitfleet.model import Model
 from bitfleet.report import plots
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
 
 RUNG: Final = "W4A4@96"
 SAMPLES: Final = 960

@@ -28,12 +28,13 @@ from virtual.agent import invented_tensors
 from bench.harness import finish, limited, options
 from bench.merge_round import PRECISION, cost
 from bitfleet.aggregator.merge.robust import MEAN
-from bitfleet.machine.extension import in_checkout
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.simulation import Outcome, Setup, forget, run
+from bitfleet.provisioning.package.extension import in_checkout
+from bitfleet.simulation.runner import forget, run
+from bitfleet.simulation.setup import Outcome, Setup
 
 FOLDER: Final = in_checkout("simulations")
 RULES: Final = (MEAN, "clip:median", "median", "trimmed:0.3", "krum:0.3", "multi-krum:0.3")

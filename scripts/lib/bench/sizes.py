@@ -32,10 +32,10 @@ from bitfleet.edge.inference.sources import stored
 from bitfleet.export.commands.calibrate import calibration_pictures, tensors_for
 from bitfleet.export.pictures import load_pictures
 from bitfleet.export.weights import Weights
-from bitfleet.local.processes import ProcessFleet
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.networks import resnet18
+from bitfleet.simulation.local.processes import ProcessFleet
 
 NETWORK: Final = resnet18(width=0.25, input_shape=(3, 32, 32))
 COUNTS: Final = (1_000, 10_000, 100_000)

@@ -25,10 +25,10 @@ from bench.learning_fleet import METERED_MB
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 from bench.traffic_kinds import Kind, Traffic
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.demo.ladder_fleet import resized_network
-from bitfleet.local.photo_fleet import found_in
 from bitfleet.model import load
 from bitfleet.protocol.wire.messages import Offer
+from bitfleet.simulation.demo.ladder_fleet import resized_network
+from bitfleet.simulation.local.photo_fleet import found_in
 
 DEVICES: Final = ("first", "second", "third")
 JOB: Final = {

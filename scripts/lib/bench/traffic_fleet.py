@@ -9,11 +9,11 @@ from urllib.parse import urlsplit
 
 from bench.traffic_kinds import Traffic
 from bench.traffic_relay import Http, Mqtt, Relay, Tally, by_kind
-from bitfleet.local.photo_fleet import PhotoFleet
-from bitfleet.local.processes import NOTHING, Child
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.tasks import TaskKind, is_tuning, kind_of
+from bitfleet.simulation.local.photo_fleet import PhotoFleet
+from bitfleet.simulation.local.processes import NOTHING, Child
 
 UNREACHABLE_MS: Final = 0.01
 """No rung meets this latency limit, so the device runs the fastest one on any machine."""

@@ -14,7 +14,7 @@ from PIL import Image
 from bench.ladder_start import process_usage
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 from bench.traffic_kinds import Kind
-from bitfleet.local.photo_fleet import PATIENCE_S, Photographs
+from bitfleet.simulation.local.photo_fleet import PATIENCE_S, Photographs
 
 LABELLER: Final = "labeller"
 OTHER: Final = "other"

@@ -21,11 +21,11 @@ from bench.learning_figures import paired
 from bench.learning_pictures import photographs_of, score
 from bench.learning_runs import Run
 from bitfleet.aggregator.storage.tables import RoundCode
-from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.edge.settings.config import ENGINE, TORCH_DEVICES, read_config
 from bitfleet.edge.training.preference import Outcome, last_choice
-from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet
 from bitfleet.model import Model
+from bitfleet.simulation.demo.ladder_fleet import resized_network
+from bitfleet.simulation.local.photo_fleet import TRAINING_S, Json, PhotoFleet
 
 PIXELS: Final = 96
 RUNGS: Final = ("W8A8", "W4A4")

@@ -13,12 +13,12 @@ from bench.harness import console, ratios, resident_peak_mb, scratch
 from bench.training_steps import BASELINE, Row, measure
 from bench.training_tasks import CLASSES, MAX_MB, picture_folder
 from bitfleet.common.terminal import shown
-from bitfleet.local.photo_fleet import PhotoFleet, found_in
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import peak_bytes
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
+from bitfleet.simulation.local.photo_fleet import PhotoFleet, found_in
 
 SPEC: Final = f"mobilenetv2-layout:width=1,input=3x{{0}}x{{0}},classes={CLASSES},zero=114"
 RESNET: Final = f"resnet18-layout:width=1,stem=7x7,input=3x{{0}}x{{0}},classes={CLASSES},zero=114"

@@ -34,9 +34,9 @@ from evidence import Figure, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, progress, scratch
-from bitfleet.local.photo_fleet import Photographs, found_in
-from bitfleet.local.processes import Child, Children, ProcessFleet
-from bitfleet.package.source import ROOT
+from bitfleet.provisioning.source import ROOT
+from bitfleet.simulation.local.photo_fleet import Photographs, found_in
+from bitfleet.simulation.local.processes import Child, Children, ProcessFleet
 
 PARTS: Final = ("path", "pictures", "age", "size")
 TEST_PICTURES: Final = (0, 300, 3_000)

@@ -39,11 +39,11 @@ from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.training.process import FeaturesRequest
 from bitfleet.learning import new_network
-from bitfleet.local.in_process import compute
-from bitfleet.local.photo_fleet import found_in
 from bitfleet.protocol.classifier import feature_sums, held_out, ridge
 from bitfleet.protocol.model.pooling import roots_of
 from bitfleet.protocol.wire.messages import Answers, Birth
+from bitfleet.simulation.local.in_process import compute
+from bitfleet.simulation.local.photo_fleet import found_in
 
 PICTURES: Final = 20_000
 VERSIONS: Final = 10_000

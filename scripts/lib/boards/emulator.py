@@ -10,10 +10,10 @@ from typing import Final
 
 from bench.harness import console
 
-from bitfleet.machine.debian_archive import RELEASE, Archive, mirror
-from bitfleet.package import slot
-from bitfleet.package.source import ROOT
-from bitfleet.package.wheels import PYTHON, TARGETS
+from bitfleet.provisioning.image.debian_archive import RELEASE, Archive, mirror
+from bitfleet.provisioning.package import slot
+from bitfleet.provisioning.package.wheels import PYTHON, TARGETS
+from bitfleet.provisioning.source import ROOT
 
 BOARDS: Final = ROOT / ".boards"
 PROGRAMS: Final = ("apt-get", "dpkg-deb", "unshare", "qemu-aarch64")

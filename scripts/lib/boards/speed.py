@@ -14,7 +14,7 @@ from typing import Final
 
 from evidence import Figure, measured
 
-from bitfleet.machine.extension import QUANTIZED, flags, sources
+from bitfleet.provisioning.package.extension import QUANTIZED, flags, sources
 
 COMPILER: Final = "aarch64-linux-gnu-gcc"
 LIKE_A76: Final = "neoverse-n1"

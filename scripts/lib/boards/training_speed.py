@@ -6,11 +6,11 @@ from typing import Final
 
 from evidence import Figure, measured
 
-from bitfleet.machine.extension import ENGINE, flags, sources
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import trained_owners
 from bitfleet.protocol.model.architecture import Layer
 from bitfleet.protocol.model.method import Method
+from bitfleet.provisioning.package.extension import ENGINE, flags, sources
 from boards.speed import assembly, count, cycles, loops
 
 HERTZ: Final = {"cortex-a53": 1.0e9, "cortex-a72": 1.8e9, "cortex-a76": 2.4e9}

@@ -19,8 +19,8 @@ from bitfleet.edge.camera import status
 from bitfleet.edge.camera.changes import SETTLE_S
 from bitfleet.edge.camera.sampling import jpeg_of
 from bitfleet.edge.system.first_boot.boot_file import to_toml
-from bitfleet.local.processes import Children, bitfleet_command
 from bitfleet.protocol.model.precision import Float32
+from bitfleet.simulation.local.processes import Children, bitfleet_command
 from cameras.network_camera import NetworkCamera
 from cameras.scenes import Scene, jpeg
 

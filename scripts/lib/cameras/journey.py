@@ -11,7 +11,7 @@ from socketserver import BaseRequestHandler, ThreadingTCPServer
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
-from bitfleet.local.photo_fleet import PhotoFleet
+from bitfleet.simulation.local.photo_fleet import PhotoFleet
 from cameras.home import Home
 from cameras.network_camera import NetworkCamera
 from cameras.scenes import NOBODY, Scenes

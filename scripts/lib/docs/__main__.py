@@ -10,7 +10,7 @@ import sys
 from argparse import ArgumentParser, RawDescriptionHelpFormatter
 from itertools import chain
 
-from bitfleet.package.source import ROOT
+from bitfleet.provisioning.source import ROOT
 from docs import benchmarks, reference, site
 
 

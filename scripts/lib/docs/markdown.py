@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from bitfleet.package.source import ROOT
+from bitfleet.provisioning.source import ROOT
 
 MANUAL: Final = ROOT / "docs"
 _GENERATED: Final = re.compile(r"(?<=<!-- scripts/docs: )(?P<name>[\w -]+) -->\n.*?<!-- end -->", re.DOTALL)

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from bitfleet.package.source import ROOT
+from bitfleet.provisioning.source import ROOT
 from docs.markdown import MANUAL
 
 OUTPUT: Final = ROOT / "build" / "site"

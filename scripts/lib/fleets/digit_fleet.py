@@ -21,7 +21,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 from fleets.mortal import MortalFleet, Schedules
 
 NETWORK: Final = "cnn4:width=0.25,input=1x8x8,classes=10"

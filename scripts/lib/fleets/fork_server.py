@@ -28,7 +28,7 @@ PRELOADED: Final = (
     "bitfleet.cli",
     "bitfleet.commands.serve",
     "bitfleet.commands.with_model",
-    "bitfleet.flash.download",
+    "bitfleet.provisioning.flash.download",
     "bitfleet.learning",
     "bitfleet.aggregator.dashboard",
     "bitfleet.aggregator.transport.mqtt.embedded",

@@ -24,7 +24,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from bitfleet.aggregator.transport.mqtt import exit_with_parent
-from bitfleet.local.processes import Child
+from bitfleet.simulation.local.processes import Child
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 LIBRARY: Final = ROOT / "scripts" / "lib"

@@ -35,8 +35,8 @@ from bitfleet.edge.agent.provisioning import Provisioner
 from bitfleet.edge.connection.membership import device_key
 from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.storage.lifecycle import Lifecycle
-from bitfleet.local.processes import NOTHING, Child, Children, ProcessFleet
 from bitfleet.protocol.wire.tasks import kind_of
+from bitfleet.simulation.local.processes import NOTHING, Child, Children, ProcessFleet
 from fleets.launcher import LIBRARY, ForkedChild
 
 AGGREGATOR: Final = "aggregator"

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import psycopg
 
-from bitfleet.machine import installed
+from bitfleet.provisioning import machine
 
 READY_WITHIN_S: Final = 30.0
 MIN_FREE_BYTES: Final = 1 << 29
@@ -79,7 +79,7 @@ class Server:
 
 def initdb() -> str:
     """The path of PostgreSQL's `initdb`."""
-    found = installed.find("initdb")
+    found = machine.find_program("initdb")
     if found is None:
         sys.exit("PostgreSQL is not installed: apt-get install postgresql")
     return found

@@ -12,8 +12,8 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.local.processes import AggregatorApi, Children, bitfleet_command
-from bitfleet.samples import handwritten
+from bitfleet.simulation.local.processes import AggregatorApi, Children, bitfleet_command
+from bitfleet.simulation.samples import handwritten
 
 NETWORK: Final = "cnn4:width=0.25,input=1x8x8,classes=10,codes=nested"
 DEVICES: Final = {"pi-1": (), "pi-2": ("--budget", "8", "--inferences", "10000000")}

@@ -16,8 +16,8 @@ import psutil
 from bench.turns import Player
 
 from bitfleet.aggregator.ports import free_port
-from bitfleet.package.source import ROOT
 from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.provisioning.source import ROOT
 
 HOST: Final = "127.0.0.1"
 ENVIRONMENT: Final = "BITFLEET_FLOWER"

@@ -20,12 +20,13 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from bitfleet.common.os_errors import describe
-from bitfleet.machine.extension import OLDEST_GLIBC
-from bitfleet.package import bundle, debian, slot, source
-from bitfleet.package.release_key import read_private
-from bitfleet.package.source import ROOT
-from bitfleet.package.wheels import NEWEST_GLIBC, TARGETS, PackageError, Target
 from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.provisioning import source
+from bitfleet.provisioning.package import bundle, debian, slot
+from bitfleet.provisioning.package.extension import OLDEST_GLIBC
+from bitfleet.provisioning.package.release_key import read_private
+from bitfleet.provisioning.package.wheels import NEWEST_GLIBC, TARGETS, PackageError, Target
+from bitfleet.provisioning.source import ROOT
 from release import app, documents, fleet, programs, wheel
 from release.containers import private_network
 from release.images import LIMITS_MB, NATIVE, Builder, Image, building

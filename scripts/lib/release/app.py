@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from bitfleet.package.source import ROOT, copy_source
+from bitfleet.provisioning.source import ROOT, copy_source
 from release.images import CONTAINERFILE
 
 FOLDER: Final = "bitfleet"
@@ -16,9 +16,9 @@ DOCKERFILE: Final = "Dockerfile"
 BUILT_WITH: Final = (
     "protocol/errors.py",
     "scripts/deploy/container",
-    "scripts/bitfleet/package/libraries.py",
-    "scripts/bitfleet/package/wheels.py",
-    "scripts/bitfleet/package/locks",
+    "scripts/bitfleet/provisioning/package/libraries.py",
+    "scripts/bitfleet/provisioning/package/wheels.py",
+    "scripts/bitfleet/provisioning/package/locks",
 )
 
 

@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from packaging.utils import canonicalize_name
 
-from bitfleet.package.wheels import PackageError
 from bitfleet.protocol.wire.release import release_of
 from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.provisioning.package.wheels import PackageError
 from release.programs import run
 
 CHECKSUMS: Final = "SHA256SUMS"

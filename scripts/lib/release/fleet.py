@@ -13,10 +13,10 @@ import urllib3
 from PIL import Image as Picture
 
 from bitfleet.export.weights import Weights, weights_file
-from bitfleet.package.wheels import PackageError
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
+from bitfleet.provisioning.package.wheels import PackageError
 from release.containers import Container, Running
 from release.images import Image
 

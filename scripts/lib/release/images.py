@@ -14,9 +14,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from bitfleet.machine.debian_archive import RELEASE
-from bitfleet.package.source import ROOT
-from bitfleet.package.wheels import TARGETS, Target, pip_settings
+from bitfleet.provisioning.image.debian_archive import RELEASE
+from bitfleet.provisioning.package.wheels import TARGETS, Target, pip_settings
+from bitfleet.provisioning.source import ROOT
 from release.programs import run
 
 CONTAINERFILE: Final = ROOT / "scripts/deploy/Containerfile"

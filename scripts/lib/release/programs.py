@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from bitfleet.machine import installed
-from bitfleet.package.wheels import PackageError, Target
+from bitfleet.provisioning import machine
+from bitfleet.provisioning.package.wheels import PackageError, Target
 
 PACKAGES: Final = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "bwrap": "bubblewrap", "ip": "iproute2"}
 """Debian's packages, by program."""
@@ -25,7 +25,7 @@ def check(targets: Iterable[Target]) -> None:
     """Raise PackageError unless this machine can build and run images for `targets`."""
     if os.geteuid() != 0:
         raise PackageError("building and running images without a container engine needs root: use sudo")
-    missing = [package for program, package in PACKAGES.items() if installed.find(program) is None]
+    missing = [package for program, package in PACKAGES.items() if machine.find_program(program) is None]
     if missing:
         raise PackageError(f"required programs are missing: on Debian, apt-get install {' '.join(missing)}")
     for target in targets:

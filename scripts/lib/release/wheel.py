@@ -11,10 +11,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bitfleet.export.source_version import INSTALLED
-from bitfleet.machine.extension import OLDEST_GLIBC, modules
-from bitfleet.package.slot import compile_for
-from bitfleet.package.source import ROOT, copy_source, made_at
-from bitfleet.package.wheels import Target
+from bitfleet.provisioning.package.extension import OLDEST_GLIBC, modules
+from bitfleet.provisioning.package.slot import compile_for
+from bitfleet.provisioning.package.wheels import Target
+from bitfleet.provisioning.source import ROOT, copy_source, made_at
 from release.programs import run
 
 

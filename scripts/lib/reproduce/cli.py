@@ -13,11 +13,11 @@ from rich.console import Console
 from rich.table import Table
 
 from bitfleet.common.terminal import shown
-from bitfleet.machine.extension import in_checkout
+from bitfleet.provisioning.package.extension import in_checkout
 from bitfleet.simulation.checkpoint import CheckpointFolder
 from bitfleet.simulation.pool import WorkerPool
-from bitfleet.simulation.run import final_model
-from bitfleet.simulation.run import run as simulate
+from bitfleet.simulation.runner import final_model
+from bitfleet.simulation.runner import run as simulate
 from bitfleet.simulation.setup import SimulationError
 from reproduce.results import Results, RunTable, StoredRun
 from reproduce.run import Run, quick

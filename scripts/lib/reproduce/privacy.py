@@ -21,7 +21,7 @@ from typing import Final
 import evidence
 from evidence import Figure, Table, at_least, measured
 
-from bitfleet.simulation.run import run
+from bitfleet.simulation.runner import run
 from bitfleet.simulation.setup import Setup
 from reproduce import private_classifier, reconstruction
 from reproduce.cli import FOLDER, RESULTS, numbers, some_of

@@ -9,8 +9,8 @@ from bitfleet.export.weights import Weights
 from bitfleet.protocol.model.architecture import PROFILE, Architecture, Kind, Tensors
 from bitfleet.protocol.model.initial import derive_profile, initial_tensors
 from bitfleet.protocol.model.precision import FP32, Precision
-from bitfleet.samples import FASHION_MNIST
 from bitfleet.simulation.partition import load_both
+from bitfleet.simulation.samples import FASHION_MNIST
 
 CALIBRATION: Final = 128
 SPECS: Final = {

@@ -12,7 +12,6 @@ from typing import Final
 import numpy as np
 
 from bitfleet.edge.storage.lifecycle import Lifecycle
-from bitfleet.local.stand_in import BIRTH, StandIn, manifest_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
@@ -38,6 +37,7 @@ from bitfleet.protocol.wire.messages import (
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.tasks import update_architecture
 from bitfleet.protocol.wire.topics import Topics
+from bitfleet.simulation.local.stand_in import BIRTH, StandIn, manifest_of
 from virtual.ledger import Ledger
 
 REPEAT_AFTER_S: Final = 2.0

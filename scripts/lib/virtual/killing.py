@@ -28,9 +28,9 @@ from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.aggregator.transport.mqtt.broker import open_broker
 from bitfleet.aggregator.transport.mqtt.logins import Logins
-from bitfleet.local.processes import Child
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.topics import Topics
+from bitfleet.simulation.local.processes import Child
 from virtual import accountant, ledger
 from virtual.local_fleet import FLEET, NETWORK, LocalFleet
 

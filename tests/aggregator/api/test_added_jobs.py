@@ -1,4 +1,4 @@
-"""Jobs that are added and removed while the aggregator runs. tests/scripts/test_learn.py lets one learn."""
+"""Jobs that are added and removed while the aggregator runs. tests/scripts/learning/test_learn.py lets one learn."""
 
 from dataclasses import fields
 

@@ -22,11 +22,11 @@ from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.server.service import broker_address
 from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
-from bitfleet.local.in_process import SERVER_KEY
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.enrolment import join_bytes
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.simulation.local.in_process import SERVER_KEY
 
 OTHER = SigningKey(bytes(32))
 KEY = OTHER.public.raw.hex()

@@ -26,11 +26,11 @@ from bitfleet.aggregator.planner.records import DeviceInfo
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.storage.tables import Device, KeyValue, Model
-from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.unknown import file_without_centres
 from bitfleet.protocol.errors import ExpectedError
 from bitfleet.protocol.model.precision import FP32
+from bitfleet.simulation.local.stand_in import BIRTH
 
 RUNGS = ["W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W1A4@96"]
 

@@ -39,8 +39,8 @@ from bitfleet.aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.wire.messages import Answers, Birth
+from bitfleet.simulation.local.stand_in import BIRTH
 
 NAMES = [
     f"{place}-{number}" for place in ("pi-kitchen", "pi-hall", "jetson-yard", "cam-gate") for number in range(1, 7)

@@ -15,7 +15,7 @@ from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError
-from bitfleet.local.processes import AggregatorApi, Children
+from bitfleet.simulation.local.processes import AggregatorApi, Children
 
 pytestmark = pytest.mark.processes
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"

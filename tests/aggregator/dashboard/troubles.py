@@ -17,8 +17,8 @@ from bitfleet.aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, Fault, Status, Telemetry
+from bitfleet.simulation.local.stand_in import BIRTH
 
 FAULTS = {
     "no-compiler": Fault("kernels", "fewer bits save no time"),

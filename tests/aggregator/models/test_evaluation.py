@@ -22,10 +22,10 @@ from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
 from bitfleet.aggregator.transport.leaves.messages import LEAF_REPORT
 from bitfleet.aggregator.transport.leaves.peers import Leaf
 from bitfleet.aggregator.transport.leaves.registry import Leaves
-from bitfleet.local.in_process import SERVER_KEY
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.classifier.held_out import Score
 from bitfleet.protocol.wire.messages import Answers, StageResult, Telemetry
+from bitfleet.simulation.local.in_process import SERVER_KEY
 
 SOLVED = replace(
     JOB, architecture="resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=12", classifier="solved", rounds=0

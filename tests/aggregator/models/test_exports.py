@@ -21,7 +21,7 @@ from bitfleet.export.errors import CheckFailed, ExportError
 from bitfleet.export.writer import read_metadata
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.messages import Message, ModelOffer
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 
 
 def digits(count: int) -> HoldOut:

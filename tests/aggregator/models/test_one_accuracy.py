@@ -24,11 +24,11 @@ from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.server.service import load_hold_out
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Telemetry
 from bitfleet.protocol.wire.tasks import is_tuning
-from bitfleet.samples import write_samples
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
+from bitfleet.simulation.samples import write_samples
 
 TOP, LOWER = "W8A8", "W8A8@24"
 NAMES = {TOP: "W8A8@32", LOWER: LOWER}

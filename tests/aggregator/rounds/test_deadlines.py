@@ -3,7 +3,7 @@
 import pytest
 
 from bitfleet.aggregator.context import Deadlines
-from bitfleet.local.in_process import Clock
+from bitfleet.simulation.local.in_process import Clock
 
 
 def started() -> tuple[Clock, Deadlines, float]:

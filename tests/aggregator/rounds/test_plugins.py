@@ -13,9 +13,9 @@ from bitfleet.aggregator import health
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
-from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.plugins import Kind
 from bitfleet.protocol.wire.messages import Outcome
+from bitfleet.simulation.local.stand_in import BIRTH
 
 CODECS = (*BIRTH.codecs, "plugin:mine")
 SETTINGS = {Kind.CODEC: "recipe", Kind.MERGE_RULE: "merge", Kind.BIT_POLICY: "rates"}

@@ -34,11 +34,11 @@ from bitfleet.aggregator.storage.databases import StoreError
 from bitfleet.aggregator.storage.secret_files import admin_token
 from bitfleet.aggregator.storage.state_dir import StateDirError, locked
 from bitfleet.aggregator.storage.store import Store
-from bitfleet.local.processes import Child, Children
 from bitfleet.protocol.wire.envelope import open_envelope
 from bitfleet.protocol.wire.messages import RoundState, ServerState
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import Topics
+from bitfleet.simulation.local.processes import Child, Children
 
 TOPICS = Topics("test")
 BROKERS = [

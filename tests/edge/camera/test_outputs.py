@@ -30,7 +30,7 @@ from bitfleet.edge.camera.outputs.states import Subject, advanced
 from bitfleet.edge.camera.smoothing import Answer
 from bitfleet.edge.connection.mqtt import Address
 from bitfleet.edge.settings.camera import CameraConfig, Rule
-from bitfleet.machine import installed
+from bitfleet.provisioning import machine
 
 CONFIG, ONLINE = "homeassistant/device/bitfleet-camera-door/config", "bitfleet-camera/door/online"
 DOOR, RENAMED = Topics("homeassistant", "door"), FleetClasses(("cat", "Katze"), ("Katze",), {1: 0})
@@ -230,7 +230,7 @@ def test_a_broker_that_drops_the_messages_is_reported(tmp_path: Path, monkeypatc
     (tmp_path / "acl").write_text("topic readwrite bitfleet-camera/#\ntopic read homeassistant/#\n")
     lines = f"user {getuser()}", f"listener {port} {HOST}", "allow_anonymous true", f"acl_file {tmp_path / 'acl'}"
     (tmp_path / "conf").write_text("\n".join(lines) + "\n")
-    command = [installed.find("mosquitto"), "-c", tmp_path / "conf"]
+    command = [machine.find_program("mosquitto"), "-c", tmp_path / "conf"]
     with (
         subprocess.Popen(command, stderr=subprocess.DEVNULL) as process,
         ExitStack() as stack,

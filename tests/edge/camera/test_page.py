@@ -31,7 +31,7 @@ from support.servers.programs import needs
 from bitfleet.edge.camera import status
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.camera.page.keys import digest_of
-from bitfleet.local.processes import Children
+from bitfleet.simulation.local.processes import Children
 
 pytestmark = pytest.mark.processes
 MARKUP = "<img src=x onerror=alert(1)>&\"'"

@@ -19,7 +19,7 @@ from bitfleet.edge.camera.view import View
 from bitfleet.edge.settings.camera import WHOLE, CameraConfig
 from bitfleet.edge.system.account import Account
 from bitfleet.edge.system.first_boot.boot_file import to_toml
-from bitfleet.local.processes import bitfleet_command
+from bitfleet.simulation.local.processes import bitfleet_command
 
 pytestmark = pytest.mark.processes
 SENSOR = """

@@ -14,7 +14,7 @@ from PIL import Image
 
 from bitfleet.datasets import DataError
 from bitfleet.edge.inference.sources import FrameFormat, TruncatedFrame, read_frames
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 
 
 class SlowPipe(RawIOBase):

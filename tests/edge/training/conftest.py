@@ -12,7 +12,7 @@ from bitfleet.edge.training import step_search
 from bitfleet.edge.training.engine import _kernels
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.networks import resnet18
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ from support.servers.programs import needs
 
 from bitfleet.edge.training.engine import _kernels
 from bitfleet.edge.training.engine.workspace import Values, Workspace, room_for
-from bitfleet.machine.extension import ENGINE, flags, sources
-from bitfleet.package.source import ROOT
+from bitfleet.provisioning.package.extension import ENGINE, flags, sources
+from bitfleet.provisioning.source import ROOT
 
 SANITIZED = ["-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 """With optimization, the sanitizers take gcc six times as long."""

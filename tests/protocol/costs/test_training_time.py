@@ -3,12 +3,12 @@
 import pytest
 from evidence import read
 
-from bitfleet.package.source import ROOT
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import peak_bytes
 from bitfleet.protocol.costs.training_time import inferences_per_sample, training_work
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import Precision
+from bitfleet.provisioning.source import ROOT
 
 SPEC = "mobilenetv2-layout:width=1,input=3x{0}x{0},classes=10,zero=114"
 TOP = networks.parse(SPEC.format(128))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.servers.programs import needs
 
-from bitfleet.machine.extension import BINARY, QUANTIZED, flags, sources
+from bitfleet.provisioning.package.extension import BINARY, QUANTIZED, flags, sources
 
 pytestmark = pytest.mark.processes
 HERE = Path(__file__).parent

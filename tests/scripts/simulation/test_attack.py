@@ -15,10 +15,10 @@ from bitfleet.edge.training.task import TrainerError
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.precision import FP32
-from bitfleet.simulation import Setup, SimulationError
 from bitfleet.simulation.attack import Attack
 from bitfleet.simulation.device import Update
 from bitfleet.simulation.group import Answer, added, merged
+from bitfleet.simulation.setup import Setup, SimulationError
 
 SETUP = Setup(SMALL.spec, devices=10, sampled=10)
 BASE = GlobalModel.fresh(SMALL.spec, 0)

@@ -24,9 +24,10 @@ from bitfleet.export.weights import Weights, weights_file
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32
-from bitfleet.simulation import Setup, SimulationError, default_fleet, final_model, run
+from bitfleet.simulation import pretrained
 from bitfleet.simulation.options import setups_of
-from bitfleet.simulation.setup import TIERS, Tier
+from bitfleet.simulation.runner import final_model, run
+from bitfleet.simulation.setup import TIERS, Setup, SimulationError, Tier
 
 pytestmark = pytest.mark.skipif(
     find_spec("distributed") is None and os.environ.get("CI") != "true",
@@ -109,7 +110,7 @@ def test_the_default_fleet_learns_the_same_on_a_cluster(cluster, tmp_path):
     network = networks.parse("resnet18-layout:width=0.125,stem=3x3,input=1x16x16,classes=10")
     (tmp_path / "start.bf").write_bytes(weights_file(Weights(network, (FP32,), initial_tensors(network, FP32, seed=0))))
     given = {"start": str(tmp_path / "start.bf"), "data": "digits", "pictures": 100, "devices": 2, "epochs": 1}
-    (setup,) = setups_of(TIERS[Tier.DEFAULT], [0], default_fleet.completed(given, None))
+    (setup,) = setups_of(TIERS[Tier.DEFAULT], [0], pretrained.completed(given, None))
     (local,) = run([setup], tmp_path / "local", 2, "cpu", show=False)
     (remote,) = run([setup], tmp_path / "remote", 1, "cpu", show=False, cluster=cluster.scheduler_address)
     assert (remote.accuracy, remote.up_bytes) == (local.accuracy, local.up_bytes)

@@ -19,11 +19,12 @@ from support.inputs.plugins import on_path
 
 import bitfleet
 from bitfleet import BitPolicy, Codec, MergeRule
-from bitfleet.own_methods import OwnMethods
 from bitfleet.protocol.plugins import codec_stages
-from bitfleet.simulation import Setup, rounds
+from bitfleet.simulation import rounds
 from bitfleet.simulation.checkpoint import ResidualFolder
+from bitfleet.simulation.own_methods import OwnMethods
 from bitfleet.simulation.pool import WorkerPool
+from bitfleet.simulation.setup import Setup
 
 FILE = Path(own_methods.__file__)
 SETUP = Setup(

@@ -19,9 +19,9 @@ from bitfleet.aggregator.api.round_figures import result_of
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.planner.versions import candidates
 from bitfleet.aggregator.storage.tables import Round
-from bitfleet.local.steps import Steps
-from bitfleet.samples import load_digits
+from bitfleet.simulation.local.steps import Steps
 from bitfleet.simulation.partition import load_both
+from bitfleet.simulation.samples import load_digits
 
 DIGITS = load_digits(3)
 PICTURES = (DIGITS.images * 15).astype(np.uint8)
@@ -137,7 +137,7 @@ def test_a_built_in_method_gives_the_same_model_as_an_object(key):
 
 @pytest.mark.scenario
 def test_a_fleet_logs_its_progress_and_is_rejected_if_it_cannot_fine_tune(pretrained, monkeypatch, capsys):
-    monkeypatch.setattr("bitfleet.local.status_line.LINE_EVERY_S", 0.02)
+    monkeypatch.setattr("bitfleet.common.status_line.LINE_EVERY_S", 0.02)
     few = PICTURES[:18], DIGITS.target[:18]
     with pytest.raises(bitfleet.Error, match=r"cannot be fine-tuned\. .* needs about 32 pictures"):
         bitfleet.simulate((few, TEST), precision="W8A8", progress=True, **pretrained)
@@ -271,10 +271,10 @@ def test_the_command_works_without_fashion_mnist_and_pytorch(tmp_path):
     """The script has no main guard, so a worker that imported it would start another simulation."""
     (tmp_path / "half.py").write_text(HALF.format(dtype="f2"))
     (tmp_path / "script.py").write_text(
-        "import sys, pathlib, bitfleet.samples, bitfleet.simulation.cli\n"
+        "import sys, pathlib, bitfleet.commands.simulate\n"
         "import bitfleet.simulation.options as options\n"
         "options.FASHION_MNIST = pathlib.Path('missing')\n"
-        "bitfleet.simulation.cli.main()\n"
+        "bitfleet.commands.simulate.main()\n"
     )
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
     options = ["--rounds=1", "--workers=1", "--folder=runs", "--recipe=half.py:Half", "--csv=a.csv", "--json=a.json"]

@@ -11,13 +11,14 @@ import pytest
 from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import versions
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.model.initial import derive_profile
-from bitfleet.simulation import Setup, device, rounds
+from bitfleet.simulation import device, rounds
 from bitfleet.simulation.checkpoint import ResidualFolder
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.stand_in import BIRTH
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.pool import NoWorkers
+from bitfleet.simulation.setup import Setup
 
 NETWORK = "cnn4:width=0.25,input=1x8x8,classes=10"
 SETUP = Setup(

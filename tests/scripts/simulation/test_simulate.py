@@ -23,15 +23,14 @@ from rich.console import Console
 
 from bitfleet.aggregator.jobs.privacy.accountant import noise_of_round
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.commands import simulate
 from bitfleet.datasets import DataError
 from bitfleet.edge.storage.files import exclusive_lock
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.precision import Precision, parse_several
 from bitfleet.protocol.wire.messages import Step
-from bitfleet.samples import handwritten, load_digits
-from bitfleet.simulation import Outcome, Setup, SimulationError, final_model, forget, rounds, run
-from bitfleet.simulation import cli as simulate
+from bitfleet.simulation import rounds
 from bitfleet.simulation.checkpoint import CheckpointFolder, ResidualFolder, State
 from bitfleet.simulation.downlink import Chain, send_base
 from bitfleet.simulation.group import Answer, merged
@@ -40,7 +39,9 @@ from bitfleet.simulation.options import OPTIONS, setups_of
 from bitfleet.simulation.partition import MIN_SHARD, gather, load_both, parts_of, with_minimum
 from bitfleet.simulation.pool import WorkerPool
 from bitfleet.simulation.report import bits_per_parameter, plot, table
-from bitfleet.simulation.setup import TIERS, Tier
+from bitfleet.simulation.runner import final_model, forget, run
+from bitfleet.simulation.samples import handwritten, load_digits
+from bitfleet.simulation.setup import TIERS, Outcome, Setup, SimulationError, Tier
 
 SPEC = "cnn4:width=0.25,input=1x28x28,classes=10"
 ROUNDS = 6

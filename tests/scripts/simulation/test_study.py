@@ -13,9 +13,10 @@ from reproduce.published import quick
 from support.inputs.methods_with_state import Coarser, Counting, Half, Momentum
 
 import bitfleet
-from bitfleet.samples import load_digits
-from bitfleet.simulation import Outcome, run
 from bitfleet.simulation.checkpoint import CheckpointFolder
+from bitfleet.simulation.runner import run
+from bitfleet.simulation.samples import load_digits
+from bitfleet.simulation.setup import Outcome
 from bitfleet.simulation.summary import interval_of
 
 DIGITS = load_digits(3)
@@ -212,7 +213,7 @@ def test_the_fingerprint_is_the_same_in_another_process_until_an_imported_packag
     (tmp_path / "tools/__init__.py").write_text("def scale():\n    from constants import RATE\n    return RATE\n")
     (tmp_path / "script.py").write_text(
         "import pathlib, sys\n"
-        "from bitfleet.own_methods import OwnMethods\n"
+        "from bitfleet.simulation.own_methods import OwnMethods\n"
         "from tools import scale\n"
         "class Rule:\n"
         "    def merge(self, updates, pictures):\n"

@@ -39,7 +39,7 @@ from bitfleet.protocol.wire.messages import (
 )
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 from bitfleet.protocol.wire.topics import TopicKind, Topics
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 
 HOST = "127.0.0.1"
 SPEC = "resnet18:width=0.0625,stem=3x3,input=1x32x32,classes=10"

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from bitfleet.commands.flash import app
 from bitfleet.errors import Error, as_error
-from bitfleet.flash.cli import app
 
 AGGREGATOR = ("--aggregator", "https://10.0.0.2:8700")
 

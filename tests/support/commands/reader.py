@@ -17,7 +17,7 @@ from support.servers.programs import needs
 
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.storage.state_dir import read_endpoint
-from bitfleet.local.processes import bitfleet_command
+from bitfleet.simulation.local.processes import bitfleet_command
 
 ROOT: Final = Path(__file__).parents[3]
 CLASSES: Final = ("apple", "bottle", "cat", "dog", "elk", "fox", "goat", "hat", "ink", "jar")

@@ -20,8 +20,6 @@ from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
 from bitfleet.edge.agent.voting import masked_sums_of
-from bitfleet.local.in_process import Aggregator, Clock
-from bitfleet.local.stand_in import BIRTH, PRECISIONS, StandIn, manifest_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Header, decode, encode
 from bitfleet.protocol.model.architecture import Architecture, Tensors
@@ -43,6 +41,8 @@ from bitfleet.protocol.wire.messages import (
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.tasks import TaskKind, base_content_of, content_of, kind_of, update_architecture
 from bitfleet.protocol.wire.topics import Topics
+from bitfleet.simulation.local.in_process import Aggregator, Clock
+from bitfleet.simulation.local.stand_in import BIRTH, PRECISIONS, StandIn, manifest_of
 
 JOB = Job(architecture=SHALLOW.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
 TOPICS = Topics("test")

@@ -14,7 +14,7 @@ from bitfleet.aggregator.jobs import shared_job
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.server.assembly import connect_to_leaves, connect_to_root
 from bitfleet.aggregator.transport.leaves.exchange import Exchange
-from bitfleet.local.in_process import SERVER_KEY
+from bitfleet.simulation.local.in_process import SERVER_KEY
 
 PATIENCE_S = 120.0
 REST_S = 0.1

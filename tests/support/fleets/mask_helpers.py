@@ -5,13 +5,13 @@ from hashlib import sha256
 
 from support.fleets.fleet import Fleet, ScriptedDevice
 
-from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.privacy import masked_sums
 from bitfleet.protocol.privacy.device_set import DeviceSet, open_seeds
 from bitfleet.protocol.privacy.masks import sum_of_masks
 from bitfleet.protocol.privacy.sealing import HelperKey, introduce
 from bitfleet.protocol.wire.chunks import chunk_count
 from bitfleet.protocol.wire.messages import EnergySource, Manifest, MaskRequest, Outcome
+from bitfleet.simulation.local.stand_in import BIRTH
 
 
 def helper_key(name: str) -> HelperKey:

@@ -22,7 +22,7 @@ from bitfleet.protocol.model.architecture import Role, Tensors
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from bitfleet.protocol.wire.messages import ModelOffer, Offer
-from bitfleet.samples import load_digits
+from bitfleet.simulation.samples import load_digits
 
 W8A8 = Precision(8, 8)
 DIGITS = load_digits(n_class=3)

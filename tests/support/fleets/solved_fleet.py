@@ -13,11 +13,11 @@ from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.storage.tables import Model
-from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.classifier import feature_sums, held_out
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
 from bitfleet.protocol.privacy import masked_sums
 from bitfleet.protocol.wire.messages import Offer
+from bitfleet.simulation.local.stand_in import BIRTH
 
 INPUTS = 32
 SOLVED = replace(

@@ -16,7 +16,7 @@ from typing import NoReturn
 
 import pytest
 
-from bitfleet.machine import installed
+from bitfleet.provisioning import machine
 
 CI = os.environ.get("CI") == "true"
 HEADERS = {
@@ -81,14 +81,14 @@ def find(program: str) -> str | None:
     elif program == "mosquitto" and _is_mosquitto_confined():
         return None
     else:
-        return installed.find(program)
+        return machine.find_program(program)
     return next((str(folder / program) for folder in folders if (folder / program).is_file()), None)
 
 
 @cache
 def _is_mosquitto_confined() -> bool:
     """Whether Mosquitto cannot read a test's settings. If it can, it rejects the unknown one by name, and exits."""
-    program = installed.find("mosquitto")
+    program = machine.find_program("mosquitto")
     if program is None:
         return False
     with NamedTemporaryFile(suffix=".conf", buffering=0) as settings:

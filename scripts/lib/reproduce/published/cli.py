@@ -16,14 +16,14 @@ from typing import Any, Final
 
 import evidence
 
+from bitfleet.common.status_line import status_line
 from bitfleet.common.terminal import console, say
 from bitfleet.datasets import DataError, load
-from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.edge.storage.temporary import temporary_folder
-from bitfleet.local.status_line import status_line
 from bitfleet.model import OnProgress
 from bitfleet.protocol.errors import ExpectedError
 from bitfleet.protocol.model.architecture import Shape
+from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.fine_tuning import DEVICES, PIXELS
 from bitfleet.simulation.kept import Busy
 from reproduce.cli import FOLDER, INTERRUPTED, RESULTS, some_of

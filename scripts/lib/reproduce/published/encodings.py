@@ -5,7 +5,6 @@ from typing import Final
 import numpy as np
 
 from bitfleet.edge.training.task import TrainingResult, read_result
-from bitfleet.local.lone_device import LoneDevice
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.codec.sparse import Clusters
@@ -13,6 +12,7 @@ from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.reader import Reader
 from bitfleet.protocol.wire.tasks import is_tuning
+from bitfleet.simulation.local.lone_device import LoneDevice
 
 COUNT_BYTES: Final = 4
 

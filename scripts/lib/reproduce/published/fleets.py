@@ -15,10 +15,10 @@ from bitfleet.aggregator.scheduler.ladder import candidates, requests
 from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round
 from bitfleet.datasets import Dataset
-from bitfleet.local.steps import Steps
-from bitfleet.package import source
 from bitfleet.protocol.model.precision import Precision
+from bitfleet.provisioning import source
 from bitfleet.simulation.fleet_log import Traffic
+from bitfleet.simulation.local.steps import Steps
 from reproduce import latents
 from reproduce.published import encodings
 from reproduce.published.local_fleet import LocalFleet, open_fleet

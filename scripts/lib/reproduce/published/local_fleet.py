@@ -12,11 +12,11 @@ from bitfleet.datasets import Dataset
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.export.blas import one_thread
 from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
-from bitfleet.local.steps import Steps
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Offer
 from bitfleet.simulation.fine_tuning import DEVICES, Fleet, settings_of, title_of
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
+from bitfleet.simulation.local.steps import Steps
 
 
 class LocalFleet(Fleet):

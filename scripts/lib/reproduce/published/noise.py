@@ -18,10 +18,10 @@ from bitfleet.edge.training.engine import trainer
 from bitfleet.edge.training.engine.learner import EngineLearner
 from bitfleet.edge.training.session import Score
 from bitfleet.edge.training.task import TrainingTask
-from bitfleet.local.lone_device import LoneDevice
 from bitfleet.protocol.model.architecture import Role
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.wire.messages import Offer
+from bitfleet.simulation.local.lone_device import LoneDevice
 
 BITS: Final = 4
 

@@ -10,7 +10,7 @@ from bitfleet.export.weights import Weights, weights_file
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.networks import cnn4
-from bitfleet.samples import handwritten
+from bitfleet.simulation.samples import handwritten
 
 SHAPE: Final = (3, 16, 16)
 JOB: Final = {"epochs": 1, "turns": "none"}

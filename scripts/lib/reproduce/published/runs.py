@@ -12,10 +12,10 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.datasets import Dataset
-from bitfleet.local.steps import Steps
 from bitfleet.model import OnProgress
 from bitfleet.protocol.errors import ExpectedError
 from bitfleet.simulation.kept import Busy, digest_of, kept
+from bitfleet.simulation.local.steps import Steps
 from reproduce.published.fleets import TEST, VALIDATION, Outcome, Variant, play
 
 TOLERATED_POINTS: Final = 1.0

@@ -32,12 +32,12 @@ from bitfleet.aggregator.models.initial_model import USUAL, JobMismatch, archite
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.export.foreign.names import foreign_name
 from bitfleet.export.foreign.preprocess import IMAGENET, Preprocessing
-from bitfleet.local.processes import AggregatorApi, Child
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.networks import resnet18
 from bitfleet.protocol.networks.builder import CLASSIFIER
+from bitfleet.simulation.local.processes import AggregatorApi, Child
 
 NETWORK = resnet18(width=0.0625, stem="3x3", input_shape=(3, 8, 8), classes=5)
 ADOPTED = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=1000,zero=114,crop=88"

@@ -21,8 +21,8 @@ from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from bitfleet.protocol.wire.messages import Offer
-from bitfleet.samples import load_digits
 from bitfleet.simulation.attack import Attack
+from bitfleet.simulation.samples import load_digits
 
 W8A8 = Precision(8, 8)
 HONEST, LIARS = 7, 3

@@ -29,9 +29,9 @@ from bitfleet.aggregator.storage.tables import Audit, Device, DeviceSums, Outgoi
 from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.aggregator.transport.leaves.peers import Leaf
 from bitfleet.aggregator.transport.leaves.registry import Leaves
-from bitfleet.local.in_process import SERVER_KEY
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, encode
 from bitfleet.protocol.wire.messages import MAX_CLASS_NAME, Classes
+from bitfleet.simulation.local.in_process import SERVER_KEY
 
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes={}"
 SOLVED = replace(JOB, architecture=NETWORK.format(12), classifier="solved", rounds=0)

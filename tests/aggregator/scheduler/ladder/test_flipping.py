@@ -29,15 +29,15 @@ from bitfleet.edge.inference.classifier.feature_cache import cache_in
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.training.augmentation import flipped
 from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
-from bitfleet.local.photo_fleet import link
 from bitfleet.protocol.classifier import feature_sums, flip_probe, flips
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.flips import Turn
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Status
 from bitfleet.protocol.wire.tasks import KEEPS_BUDGET, is_tuning
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
+from bitfleet.simulation.local.photo_fleet import link
 
 KINDS = ("flower", "pagoda", "person")
 BUDGET = {"budget_j_per_day": 50_000.0, "inferences_per_day": 1000}

@@ -22,14 +22,14 @@ from bitfleet.edge.camera.model import fleet_classifiers
 from bitfleet.edge.connection.downloads import DownloadError
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
-from bitfleet.local.photo_fleet import link
 from bitfleet.protocol.classifier import feature_sums, model_labelled, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.sums_upload import SumsUpload
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.wire.messages import Teacher
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
+from bitfleet.simulation.local.photo_fleet import link
 
 RUNG = "W4A8"
 KINDS = ("flower", "pagoda", "person")

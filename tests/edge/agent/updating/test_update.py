@@ -19,9 +19,9 @@ from support.inputs.device_folders import DIES, PYTHON, RELEASE_KEY, Board, bund
 from support.servers.mqtt_client import eventually
 
 from bitfleet.edge.agent.updating.slots import CRASH_LOOP, SILENT
-from bitfleet.package.slot import copy_agent
 from bitfleet.protocol.wire.messages import AgentOffer, Birth, State, Status
 from bitfleet.protocol.wire.release import sign_release
+from bitfleet.provisioning.package.slot import copy_agent
 
 pytestmark = pytest.mark.processes
 

@@ -22,12 +22,12 @@ from bitfleet.edge.inference.classifier.feature_cache import NOISE_SUFFIX
 from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.training import session
 from bitfleet.learning import birth_of
-from bitfleet.local.fleets import fleet_settings
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
+from bitfleet.learning.fleets import fleet_settings
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.wire.tasks import is_tuning
-from bitfleet.samples import write_samples
+from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.lone_device import LoneDevice
+from bitfleet.simulation.samples import write_samples
 
 pytestmark = pytest.mark.scenario
 RUNG = "W8A8"

@@ -1,1 +1,0 @@
-"""This machine: its processor, its programs, and its compilers and packages."""

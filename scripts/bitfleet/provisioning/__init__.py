@@ -1,0 +1,1 @@
+"""Gets the agent onto boards: its package, cards and Jetsons, and the reference image."""

@@ -1,0 +1,124 @@
+"""A slot: a whole agent for one kind of machine, as `edge/system/launch.py` runs it.
+
+    site/          Python's path: the agent's part of bitfleet, its two entry points, and every library
+    slot.json      version, architecture, Python and commit
+
+Files that the agent never imports are left out, which saves a sixth.
+"""
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterable
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from packaging.requirements import Requirement
+
+from bitfleet.common.entry import how_to_install
+from bitfleet.provisioning.package import libraries
+from bitfleet.provisioning.package.extension import compile_into, in_checkout, modules
+from bitfleet.provisioning.package.wheels import PYTHON, PackageError, Target, pinned
+from bitfleet.provisioning.source import OWN_IN_CLONE, commit, files, project, version
+
+PACKAGES: Final = ("bitfleet.common", "bitfleet.datasets", "bitfleet.edge", "bitfleet.protocol")
+MODULES: Final = (
+    "__init__.py",
+    "__main__.py",
+    "cli.py",
+    "codec_checks.py",
+    "errors.py",
+    "evaluation.py",
+    "installed.py",
+    "methods.py",
+    "model.py",
+    "pickled_names.py",
+    "selection.py",
+    "to_torch.py",
+    "training_pictures.py",
+    "commands/__init__.py",
+    "commands/research.py",
+    "commands/table.py",
+    "commands/with_model.py",
+)
+"""What the agent's commands and `bitfleet.device` need beside those packages."""
+ENTRY_POINTS: Final = {
+    "edge/cli.py": "bitfleet.__main__",
+    "edge/updating/self_test.py": "bitfleet.edge.agent.updating.self_test",
+}
+"""Part of a slot's format: what the launchers and updaters on boards run, and the module whose `main` each calls."""
+TOOLS: Final = ("ziglang", "uv")
+"""The libraries of the extra `package`, which compile for other machines and fetch their wheels."""
+OUTPUT: Final = in_checkout("dist")
+"""The default folder of packages and images, which git ignores."""
+LOCKS: Final = Path(__file__).with_name("locks")
+EXTRAS: Final = {"": ("edge",), "aggregator-": ("leaves", "notify")}
+"""The extras of the agent and of the aggregator's image, by the prefix of their lock files."""
+
+
+def check_tools() -> None:
+    if missing := [tool for tool in TOOLS if find_spec(tool) is None]:
+        reason = f"building the agent needs the extra 'package' ({missing[0]} is not installed)"
+        raise PackageError(f"{reason}; {how_to_install('package')}")
+
+
+def lock(target: Target, prefix: str = "") -> Path:
+    """Pin the newest libraries that the agent or the aggregator runs with on `target`."""
+    path = LOCKS / f"{prefix}{target.architecture}.txt"
+    path.write_text("".join(f"{line}\n" for line in pinned(requirements(EXTRAS[prefix]), target)))
+    return path
+
+
+def requirements(extras: Iterable[str]) -> list[str]:
+    """The libraries that bitfleet needs with these extras."""
+    found: list[str] = list(project()["project"]["dependencies"])
+    for extra in extras:
+        for line in project()["project"]["optional-dependencies"][extra]:
+            found += requirements(Requirement(line).extras) if line.startswith("bitfleet[") else [line]
+    return found
+
+
+def build(folder: Path, target: Target) -> None:
+    """Make the slot in `folder`, which is emptied first."""
+    check_tools()
+    shutil.rmtree(folder, ignore_errors=True)
+    libraries.install(LOCKS / f"{target.architecture}.txt", target, folder / "site")
+    build_own(folder, target)
+
+
+def build_own(folder: Path, target: Target) -> None:
+    """Add bitfleet's own packages and `slot.json`."""
+    site = folder / "site"
+    copy_agent(site)
+    for module in modules():
+        if module.startswith(PACKAGES):
+            compile_for(site, target, module)
+    facts = {"version": version(), "architecture": target.architecture, "python": PYTHON, "commit": commit()}
+    # importlib.metadata reads this file when the agent reports its version.
+    metadata = site / f"bitfleet-{version()}.dist-info" / "METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text(f"Metadata-Version: 2.1\nName: bitfleet\nVersion: {version()}\n")
+    (folder / "slot.json").write_text(json.dumps(facts, indent=1) + "\n")
+
+
+def copy_agent(site: Path) -> None:
+    """Copy the agent's sources to where Python imports them, and add the entry points."""
+    own = (f"{OWN_IN_CLONE}/{name}" for name in ("common", "datasets", *MODULES))
+    for name, file in files("edge", "protocol", *own):
+        _write(site / "bitfleet" / name.removeprefix(f"{OWN_IN_CLONE}/"), file.read_bytes())
+    for name, module in ENTRY_POINTS.items():
+        _write(site / name, f"from {module} import main\n\nmain()\n".encode())
+        (site / name).with_name("__init__.py").touch()
+
+
+def _write(path: Path, data: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)
+
+
+def compile_for(site: Path, target: Target, module: str) -> None:
+    try:
+        compile_into(site, target.machine, module)
+    except subprocess.CalledProcessError as error:
+        raise PackageError(f"cannot compile {module} for {target.architecture}:\n{error.stderr[-2000:]}") from None
