@@ -14,9 +14,17 @@ from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.rounds.paths import direct, leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
 from bitfleet.aggregator.scheduler import energy_ledger
-from bitfleet.aggregator.scheduler import tasks as planning
 from bitfleet.aggregator.scheduler.ladder import fine_tuning
-from bitfleet.aggregator.scheduler.tasks import at_work, mark_missed, offer_of, remaining_s, tasks_of
+from bitfleet.aggregator.scheduler.tasks import (
+    at_work,
+    make_tasks,
+    mark_missed,
+    offer_of,
+    post_offer,
+    remaining_s,
+    resumes_at,
+    tasks_of,
+)
 from bitfleet.aggregator.scheduler.view import Rejection, read_histories, select_among
 from bitfleet.aggregator.storage import history, outbox
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -120,7 +128,7 @@ def _extend(context: JobContext, current: Round) -> bool:
         moved.deadline_at = context.fleet.clock() + context.job.extension_s
         for task in tasks_of(session, current.number):
             if task.state in OPEN_TASKS:
-                planning.post_offer(session, context, task, context.job.extension_s, awaited=False)
+                post_offer(session, context, task, context.job.extension_s, awaited=False)
     return True
 
 
@@ -149,7 +157,7 @@ def offer_rest(context: JobContext, current: Round) -> bool:
         at_leaves = leaves.tally(session, context, current).devices
         if tally.ready >= max(least, job.quorum_of(tally.offered)):
             return _merge_now(context, current)
-        if planning.resumes_at(context) or context.fleet.presence.is_settling:
+        if resumes_at(context) or context.fleet.presence.is_settling:
             return False
         absent = _to_ask(session, context, current, has_rested=has_rested)
     if absent:
@@ -184,7 +192,7 @@ def _offer_to(context: JobContext, current: Round, absent: list[Device], *, keep
     waiting = {task.device: task.id for task in tasks if task.state in OPEN_TASKS | {TaskState.MISSED}}
     fresh = [device for device in absent if device.id not in waiting]
     kind = kinds.of_round(current)
-    made = planning.make_tasks(context, current, kind.work_for(context, current, model, fresh))
+    made = make_tasks(context, current, kind.work_for(context, current, model, fresh))
     Masking.of(current.masks).add_to(made)
     with move(context, RoundState.OFFERED) as (session, _):
         if not keep_others:
@@ -198,5 +206,5 @@ def _offer_to(context: JobContext, current: Round, absent: list[Device], *, keep
         for task in [*again, *made]:
             task.state = TaskState.OFFERED
             task.note = ""
-            planning.post_offer(session, context, task, current.deadline_s, awaited=True)
+            post_offer(session, context, task, current.deadline_s, awaited=True)
     return True

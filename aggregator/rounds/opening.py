@@ -18,8 +18,15 @@ from bitfleet.aggregator.rounds.moves import ACCEPTING, move
 from bitfleet.aggregator.rounds.paths import leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
 from bitfleet.aggregator.scheduler import quarantine, tasks, trainers
-from bitfleet.aggregator.scheduler import tasks as planning
-from bitfleet.aggregator.scheduler.tasks import announce_state, committed, tasks_of, trains_everything
+from bitfleet.aggregator.scheduler.tasks import (
+    announce_state,
+    committed,
+    make_tasks,
+    post_offer,
+    remaining_s,
+    tasks_of,
+    trains_everything,
+)
 from bitfleet.aggregator.scheduler.view import FleetView, Step
 from bitfleet.aggregator.storage import history, training_log
 from bitfleet.aggregator.storage.job_state import stored_devices
@@ -126,7 +133,7 @@ def _open(context: JobContext, current: Round, step: Step) -> bool:
         with context.store.transaction() as session:
             session.merge(Pause(job=context.name, because=str(error), since=context.fleet.clock()))
         return False
-    tasks = planning.make_tasks(context, current, kind.work_for(context, current, step.model, step.devices))
+    tasks = make_tasks(context, current, kind.work_for(context, current, step.model, step.devices))
     Masking.of(current.masks).add_to(tasks)
     with context.store.transaction() as session:
         if step.left_out is not None:
@@ -158,7 +165,7 @@ def have_gathered(session: JobSession, context: JobContext) -> bool:
 
 
 def _resting(context: JobContext, last: Round | None) -> bool:
-    return last is not None and tasks.rests_after(last) and planning.remaining_s(context, last) > 0
+    return last is not None and tasks.rests_after(last) and remaining_s(context, last) > 0
 
 
 def outdated(context: JobContext, current: Round) -> str:
@@ -176,5 +183,5 @@ def outdated(context: JobContext, current: Round) -> str:
 def offer(context: JobContext, current: Round) -> bool:
     with move(context, RoundState.OFFERED) as (session, _):
         for task in tasks_of(session, current.number):
-            planning.post_offer(session, context, task, current.deadline_s, awaited=True)
+            post_offer(session, context, task, current.deadline_s, awaited=True)
     return True

@@ -18,8 +18,7 @@ from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.runs import Kind, Run, Schedule
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import balance, ladder
-from bitfleet.aggregator.scheduler import tasks as planning
-from bitfleet.aggregator.scheduler.tasks import cancel, offer_of, seed_of, terms_of, was_put_off
+from bitfleet.aggregator.scheduler.tasks import cancel, offer_of, post_offer, seed_of, terms_of, was_put_off
 from bitfleet.aggregator.scheduler.view import Rejection
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
@@ -328,7 +327,7 @@ def offer_again(session: JobSession, context: JobContext, device: Device) -> Non
     wanted = stored_rounds.with_pauses(session, current) if current else ()
     for task in tasks:
         if task.round in wanted:
-            planning.post_offer(session, context, session.get_one(Task, task.id), context.job.deadline_s, awaited=False)
+            post_offer(session, context, session.get_one(Task, task.id), context.job.deadline_s, awaited=False)
 
 
 def end_energy_pauses(context: JobContext, row: Round) -> None:
@@ -342,7 +341,7 @@ def end_energy_pauses(context: JobContext, row: Round) -> None:
         for task in (session.get_one(Task, each) for each in tasks):
             task.offer = msgpack.packb(to_map(replace(offer_of(task), may_wait=True)))
             left_s = task.offered_at + context.job.deadline_s - context.fleet.clock()
-            planning.post_offer(session, context, task, max(left_s, 1.0), awaited=False)
+            post_offer(session, context, task, max(left_s, 1.0), awaited=False)
 
 
 def settle(context: JobContext) -> None:
