@@ -275,7 +275,7 @@ class JobContext:
         failed_exports: versions and precisions that failed their check. They are not retried until a restart.
         tidied_after: the round after which this process last removed old files; `pruned_s`, when old rows.
         paced_until: the wall-clock time at which the next pause between two versions ends.
-        training_checked_s: when `aggregator.rounds.stopping` has last looked at the training.
+        training_checked_s: when `aggregator.rounds.schedulers` has last looked at the training.
         waits: why work on the ladder could not go on when the planner was last asked.
         reasons: the main reason of each rung, from when the planner was last asked between rounds.
         trains_for_devices: false if only requested rungs are trained, because the devices just lend their pictures.

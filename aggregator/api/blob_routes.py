@@ -22,7 +22,7 @@ from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.routing import MISSING
 from bitfleet.aggregator.models import forgotten, weight_patches
-from bitfleet.aggregator.models.timing_store import find_timing_file
+from bitfleet.aggregator.models.quantizing import find_timing_file
 from bitfleet.aggregator.roles import ANONYMOUS
 from bitfleet.aggregator.storage.blobs import PATCH_SHARE, BlobError, BlobReader
 from bitfleet.aggregator.storage.store import Store

@@ -26,7 +26,7 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import credentials, display_names, placing
-from bitfleet.aggregator.models import exports, stored_accuracy, versions
+from bitfleet.aggregator.models import exports, scores, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
 from bitfleet.aggregator.planner.rungs import advice
@@ -429,7 +429,7 @@ def _choice(session: JobSession, device: Device, need: Alternative) -> Choice:
 
 def _has_too_few_pictures(session: JobSession) -> bool:
     top = versions.current(session)
-    return stored_accuracy.has_small_classes(top) and not stored_accuracy.tested(top)
+    return scores.has_small_classes(top) and not scores.tested_accuracy(top)
 
 
 def _accuracies(session: JobSession) -> dict[str, float | None]:

@@ -12,7 +12,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.models import card_facts, export_set, forgotten, quantizing, versions
+from bitfleet.aggregator.models import evaluation, export_set, forgotten, quantizing, versions
 from bitfleet.aggregator.models.export_order import BoardCost, Order, Reading
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.rungs import standing
@@ -95,7 +95,7 @@ def with_card_facts(
 ) -> bytes:
     """Append the metadata that a stored file lacks for its card."""
     present = onnx_file.metadata(model)
-    facts = card_facts.of_version(session, row, rung, context) | status.card_facts(session, row)
+    facts = evaluation.card_facts(session, row, rung, context) | status.card_facts(session, row)
     return attach_metadata(model, {key: value for key, value in facts.items() if PREFIX + key not in present})
 
 

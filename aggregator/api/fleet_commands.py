@@ -13,7 +13,7 @@ from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.members import display_names, placing
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.rounds import stopping
+from bitfleet.aggregator.rounds import schedulers
 from bitfleet.aggregator.scheduler.ladder import forgetting
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -114,12 +114,12 @@ def abort_round(context: JobContext) -> int:
 
     A training that goes on in the background counts as the current round.
     """
-    if (training := stopping.abort_training(context)) is not None:
+    if (training := schedulers.abort_training(context)) is not None:
         return training
     current = rounds.newest(context)
     if current is None or RoundState.ABORTED not in rounds.MOVES[current.state]:
         raise CommandRefused(Fault.CONFLICT, "no round is running: there is nothing to abort")
-    rounds.abort(context, stopping.BY_OPERATOR, Ending.ABORTED_BY_OPERATOR)
+    rounds.abort(context, schedulers.BY_OPERATOR, Ending.ABORTED_BY_OPERATOR)
     return current.number
 
 
@@ -158,7 +158,7 @@ def pause(context: JobContext) -> None:
 def resume(context: JobContext) -> None:
     """Resume rounds, skipping any wait after a failed or aborted round."""
     rounds.end_rest(context)
-    stopping.end_hold(context)
+    schedulers.end_hold(context)
     with context.store.transaction() as session:
         pause = session.get(Pause, ())
         if pause is not None:

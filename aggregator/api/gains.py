@@ -6,7 +6,7 @@ from typing import Final
 from pydantic import BaseModel, Field
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import classes, gains
+from bitfleet.aggregator.models import classes, deployed
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.number_formats import plural
@@ -55,7 +55,7 @@ def of_fleet(session: JobSession, context: JobContext) -> GainView | None:
     """None if no device has any figure, or the job trains from scratch."""
     if not context.job.rungs:  # a device that has come from a pretrained job may still report its figures
         return None
-    if found := gains.in_fleet(session, context):
+    if found := deployed.gain_in_fleet(session, context):
         return _view(found)
     return _masked() if _has_masks(context) else None
 

@@ -22,7 +22,7 @@ from bitfleet.aggregator.health.reading import last_updates
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.models import classes, deployed, evaluation, versions
 from bitfleet.aggregator.models.classes.lists import ClassList
-from bitfleet.aggregator.models.gains import MOST_DEVICES
+from bitfleet.aggregator.models.deployed import MOST_GAINING_DEVICES
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.rungs import advice
@@ -288,7 +288,7 @@ def live(session: JobSession, context: JobContext, names: Collection[str] | None
             task=row.report.task,
             progress=row.report.progress,
             not_asked=excluded.get(row.id),
-            gain=gains.of_device(session, context, row) if at < MOST_DEVICES else None,
+            gain=gains.of_device(session, context, row) if at < MOST_GAINING_DEVICES else None,
             not_fine_tuning=trainers.why_left_out(session, row, context.job.rung_name),
         )
         for at, row in enumerate(rows)

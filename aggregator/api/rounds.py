@@ -29,7 +29,7 @@ from bitfleet.aggregator.api.routing import (
 from bitfleet.aggregator.api.rung_spelling import rung_namer_at
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import ACCEPTING
-from bitfleet.aggregator.rounds.summary import summary
+from bitfleet.aggregator.rounds.moves import summary
 from bitfleet.aggregator.scheduler.ladder.training_history import TrainingView, recent
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession

@@ -6,9 +6,9 @@ from pydantic import BaseModel, Field
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
-from bitfleet.aggregator.models import device_accuracy, evaluation, exports
-from bitfleet.aggregator.models.card_facts import fine_tuned_without
+from bitfleet.aggregator.models import deployed, evaluation, exports
 from bitfleet.aggregator.models.deployed import Deployed
+from bitfleet.aggregator.models.evaluation import fine_tuned_without
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
@@ -63,4 +63,4 @@ def _accuracy_on(session: JobSession, device: Device, model: RunningModel | None
     """Describe the accuracy of the model that a device runs. Empty if it is not measured."""
     if model is None or model.accuracy_record is None:
         return ""
-    return device_accuracy.describe_on(device, session.get_one(Model, model.version), model.accuracy_record)
+    return deployed.describe_accuracy_on(device, session.get_one(Model, model.version), model.accuracy_record)

@@ -21,7 +21,7 @@ from bitfleet.aggregator.health import Problem, headline, labels
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.privacy import accountant
-from bitfleet.aggregator.models import deployed, evaluation, release, versions
+from bitfleet.aggregator.models import deployed, evaluation, versions
 from bitfleet.aggregator.models.deployed import Deployed
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.rounds.activity import activity
@@ -119,7 +119,7 @@ def _why_unmeasured(session: JobSession, context: JobContext) -> str:
     version = versions.exported(session)
     if not version:
         return ""
-    if release.of(context.job).devices_evaluate:
+    if versions.release_rule(context.job).devices_evaluate:
         how = "Devices evaluate it once they run it, on the classes that they have several days or visits of."
         return f"Version {version}: not evaluated yet. {how}"
     if advice := how_to_rate(context):
@@ -131,7 +131,7 @@ def how_to_rate(context: JobContext) -> str:
     """Explain how to get the job's models evaluated; empty if they already are, or on a leaf aggregator."""
     shown = context.hold_out
     has_labels = shown is not None and not (shown.labels_N is None and shown.names_N is None)
-    if has_labels or context.fleet.root is not None or release.of(context.job).devices_evaluate:
+    if has_labels or context.fleet.root is not None or versions.release_rule(context.job).devices_evaluate:
         return ""
     setting = "serve --holdout FOLDER" if context.name == MAIN else f'holdout = "FOLDER" under [jobs.{context.name}]'
     return f"To measure the accuracy: {setting}."

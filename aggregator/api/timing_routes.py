@@ -13,7 +13,7 @@ from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.routing import DeviceName
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.models import evaluation, timing_store
+from bitfleet.aggregator.models import evaluation, quantizing
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.versions.accuracy import Basis
@@ -45,7 +45,7 @@ def timing_files(api: ApiDep, name: DeviceName, signature: _Signature) -> Respon
     """List a file to time for each rung, and the device's limits."""
     job = _member(api.fleet, name, signature).job
     try:
-        files = timing_store.timing_files(api.fleet.jobs[job])
+        files = quantizing.list_timing_files(api.fleet.jobs[job])
     except (AggregatorError, BlobError, OSError) as error:
         raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, getattr(error, "strerror", str(error))) from error
     device = _member(api.fleet, name, signature)  # it may have been revoked while the files were made

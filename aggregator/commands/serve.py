@@ -241,12 +241,12 @@ def run(
     settings = start.config
     check_folder(settings.broker, settings.state_dir)
     with importing():
-        from bitfleet.aggregator.models import release
+        from bitfleet.aggregator.models import versions
         from bitfleet.aggregator.server.service import open_service
         from bitfleet.common import heap
         from bitfleet.export import blas
 
-    if release.of(settings.job).is_rare and not settings.jobs:
+    if versions.release_rule(settings.job).is_rare and not settings.jobs:
         heap.keep_small()
         blas.one_thread()  # each thread would keep a buffer of its own
     logs.set_up(settings.log_format, settings.fleet)

@@ -18,7 +18,7 @@ from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.parts import box, command, facts, link, say
 from bitfleet.aggregator.dashboard.virtual_dom import Node
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.models import card_facts
+from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.models.export_order import Order
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.storage.store import JobSession
@@ -116,7 +116,7 @@ def _watch(job: JobContext, session: JobSession, begun: tuple[Order, int]) -> Vi
     plan = export_plan.plan(session, job.job, order, job, after)
     if plan.version is None:
         return View(plan, {})
-    return View(plan, card_facts.of_version(session, session.get_one(Model, plan.version), plan.rung, job))
+    return View(plan, evaluation.card_facts(session, session.get_one(Model, plan.version), plan.rung, job))
 
 
 def _show(job: str, view: View) -> None:

@@ -9,7 +9,7 @@ from sqlalchemy import ColumnElement, func, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, job_option, subject
-from bitfleet.aggregator.models import classes, exports, forgotten, ratings, release, versions
+from bitfleet.aggregator.models import classes, exports, forgotten, ratings, versions
 from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.storage import audit, columns
@@ -185,7 +185,7 @@ def _summary(context: JobContext, incident: Incident, elsewhere: Sequence[Proble
     if incident.kind is Kind.HARMFUL:
         effect = f"in round {incident.round}, accuracy would have fallen {fall}"
         return f"{subject(incident.suspects)} sent harmful updates, which were left out: {effect}"
-    did = release.of(context.job).suspects_did
+    did = versions.release_rule(context.job).suspects_did
     causes = [f"{subject(incident.suspects)} {did}"] if incident.suspects else []
     causes += [f"{subject(each.devices)} at {each.leaf} {did}" for each in elsewhere]
     because = "; ".join([*causes, *incident.changes[:NAMED]]) or "the cause is unknown"

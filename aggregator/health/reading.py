@@ -31,8 +31,7 @@ from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.records import DeviceChoice, read_fault
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
 from bitfleet.aggregator.planner.trainers.eligibility import UNABLE, Exclusion
-from bitfleet.aggregator.rounds import eligibility
-from bitfleet.aggregator.rounds.paths import leaves, masked
+from bitfleet.aggregator.rounds import eligibility, leaves, masked
 from bitfleet.aggregator.scheduler import balance, tasks
 from bitfleet.aggregator.scheduler.tasks import declined, has_ended, newest_round
 from bitfleet.aggregator.storage import audit, columns

@@ -7,7 +7,7 @@
     Private      vote                 always the same  some versions    those of the settings
 
 A strategy only names its kinds (`aggregator.rounds.kinds`), its scheduler (`aggregator.rounds.schedulers`) and its
-rule for release (`aggregator.models.release`), since those need the database.
+rule for release (`aggregator.models.versions`), since those need the database.
 """
 
 from dataclasses import dataclass

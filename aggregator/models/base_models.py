@@ -1,27 +1,101 @@
-"""A round's base model as devices receive it: encoded once per set of precisions and stored as a blob.
+"""A round's base model as devices receive it: in full each time, or as steps from their state.
 
-With a delta downlink, each set has a chain of states, and the `steps` table records the payloads between them. The
-newest state is also a blob, so a device that has no earlier state can download it in full.
+    fp32, half                the whole model, as floats of 32 or 16 bits
+    uniform:b, step:Δ         the whole model, quantized; devices train on the rounded weights
+    delta:<recipe>            only the changes, with error feedback; the first step is the whole model at 8 bits
+
+It is encoded once for each set of precisions (`protocol.model.base_model`), and stored as a blob.
 """
 
 import logging
-from collections.abc import Callable, Hashable
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
 
+import numpy as np
 from sqlalchemy import select
 
 from bitfleet.aggregator import draft
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.jobs.downlink import next_step, offered_steps
-from bitfleet.aggregator.merge.global_model import base_payload
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.merge.trained_part import part_of
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import BaseStep, Model, Round
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode, header_seed
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.model.base_model import apply_step, length, state_of
+from bitfleet.protocol.model.precision import Precision, join, parse_several
+from bitfleet.protocol.model.trained_weights import trained_part
 from bitfleet.protocol.wire.messages import MAX_STEPS, Step
+
+# --- encoding ---
+# fp32, half                the whole model, as floats of 32 or 16 bits
+# uniform:b, step:Δ         the whole model, quantized; devices train on the rounded weights
+# delta:<recipe>            only the changes, with error feedback; the first step is the whole model at 8 bits
+
+FIRST: Final = "uniform:8"
+"""The recipe for the first step, which has no previous state. The next step corrects its error."""
+SOME: Final = 1
+"""The picture count in a step's header. Any positive number will do: it makes the payload include the moments."""
+
+
+def first_recipe(recipe: Recipe) -> Recipe:
+    """Return the recipe for the first step, using the entropy coder of `recipe` if possible."""
+    return replace(Recipe.parse(FIRST), coder="rc" if recipe.coder == "context" else recipe.coder)
+
+
+def next_step(
+    model: GlobalModel,
+    precisions: Sequence[Precision],
+    state: bytes | None,
+    recipe: Recipe,
+    seed: int,
+    whole: Recipe | None = None,
+    trained: Architecture | None = None,
+) -> tuple[bytes, bytes]:
+    """Encode the step from a state towards the model. Return the payload and the resulting state.
+
+    Args:
+        model: the target.
+        precisions: the precisions whose profiles the state contains.
+        state: the devices' current state, if any.
+        recipe: encodes the changes.
+        seed: equal arguments give equal bytes.
+        whole: encodes the model if there is no state; by default `first_recipe`.
+        trained: the network of the weights that change, if those are not all.
+    """
+    if state is None:
+        payload = base_payload(model, precisions, str(whole or first_recipe(recipe)), seed)
+        return payload, state_of(payload)
+    payload = _changes(part_of(model, trained or model.network), precisions, state, recipe, seed)
+    return payload, apply_step(state, payload)
+
+
+def offered_steps(chain: Sequence[Step], state_bytes: int) -> tuple[Step, ...]:
+    """Return the latest steps of a chain, oldest first, as long as their total is smaller than the whole state."""
+    steps = tuple(chain[-MAX_STEPS:])
+    while steps and length(steps) >= state_bytes:
+        steps = steps[1:]
+    return steps
+
+
+def _changes(model: GlobalModel, precisions: Sequence[Precision], state: bytes, recipe: Recipe, seed: int) -> bytes:
+    # With error feedback the next step corrects the error, so `eden` can use its biased, more accurate variant.
+    recipe = replace(recipe, feedback="ef")
+    header = Header(model.architecture, str(recipe), join(precisions), Content.DELTA, SOME, header_seed(recipe, seed))
+    tensors = model.tensors(*precisions)
+    held = decode(state).tensors
+    for spec in (*header.layout.weights, *header.layout.deltas):
+        tensors[spec.name] = tensors[spec.name] - trained_part(held.pop(spec.name), spec.shape)
+    return encode(header, tensors, np.random.default_rng(seed))
+
+
+# --- a round's base model ---
+# With a delta downlink, each set has a chain of states, and the `steps` table records the payloads between them. The
+# newest state is also a blob, so a device that has no earlier state can download it in full.
 
 log = logging.getLogger(__name__)
 

@@ -1,8 +1,8 @@
-"""The models that devices actually run, and their accuracy. These are often older than the newest version."""
+"""The models that devices actually run, and how accurate those are. They are often older than the newest version."""
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from sqlalchemy import func, select
@@ -10,11 +10,17 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
-from bitfleet.aggregator.models import evaluation, release
+from bitfleet.aggregator.models import evaluation, versions
+from bitfleet.aggregator.models.evaluation import is_trusted
+from bitfleet.aggregator.planner.records import read_stage
+from bitfleet.aggregator.planner.versions.accuracy import Basis, ModelAccuracy
+from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.common.number_formats import plural
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO
+from bitfleet.protocol.classifier.gain import Gain, Verdict
 from bitfleet.protocol.stored import from_stored
 
 LISTED: Final = 3
@@ -85,7 +91,7 @@ def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:
     for leaf in context.fleet.peers.all():
         if report := leaf.report.jobs.get(context.name):
             found += (from_stored(Deployed, each) for each in report.summary.get("running", ()))
-    policy = release.of(context.job)
+    policy = versions.release_rule(context.job)
     counts = Counter[tuple[int, str]]()
     for each in found:
         if each.version or policy.can_classify(session, 0):
@@ -131,3 +137,80 @@ def describe_accuracy(running: Sequence[Deployed]) -> str:
         return f"{mean_accuracy(running):.1%} mean accuracy, the lowest {lowest:.1%} on {plural(count, 'device')}"
     rest = (f"{accuracy:.1%} on {number:,}" for accuracy, number in others)
     return ", ".join([f"{best:.1%} accuracy on {plural(count, 'device')}", *rest])
+
+
+# --- the accuracy on one device, which may be far from that on the whole fleet's pictures ---
+
+
+def accuracy_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> float | None:
+    """Return one figure for a device: its own, or else the fleet's. Without labels it has none."""
+    if not device.info_or_blank.samples:
+        return None
+    return (_own_accuracy(device, row, of_fleet) or of_fleet).value
+
+
+def describe_accuracy_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> str:
+    """Say what is known of the accuracy on a device, and give the fleet's."""
+    if not device.info_or_blank.samples:
+        return f"not known on this device, which has no labels; the fleet's is {of_fleet.text}"
+    if of_fleet.has_small_classes:
+        return of_fleet.text
+    own = _own_accuracy(device, row, of_fleet)
+    if own is None:
+        return f"not measured on this device yet; the fleet's is {of_fleet.text}"
+    return own.text if own.text == of_fleet.text else f"{own.text} here; the fleet's is {of_fleet.text}"
+
+
+def _own_accuracy(device: Device, row: Model, of_fleet: ModelAccuracy) -> ModelAccuracy | None:
+    """Return what a device has measured on its own pictures with the classifier that it runs, if anything."""
+    info = device.info_or_blank
+    pictures = sum(each.pictures for each in info.answers)
+    if not pictures or info.rated != row.held_out:
+        return None
+    right = sum(each.pictures for each in info.answers if each.label == each.answer)
+    is_grouped = info.held_back in APPLIES_TO and info.groups > 0
+    basis = Basis(info.held_back) if is_grouped else Basis.SIMILAR
+    return ModelAccuracy(
+        version=row.version,
+        value=right / pictures,
+        basis=Basis.SEEN if of_fleet.basis is Basis.SEEN else basis,
+        pictures=max(pictures, info.samples) if row.trained else pictures,
+        measured=pictures,
+        groups=info.groups if is_grouped else pictures,
+        devices=1,
+    )
+
+
+# --- what devices gain from the fleet; only those that have the same figures are added together ---
+
+MOST_GAINING_DEVICES: Final = 200
+"""More would hardly narrow the ranges, and would slow down every page."""
+LEAST_SHARE: Final = 0.25
+"""Devices with more figures stand for the fleet, if they are at least this share of the most common kind."""
+
+
+def gains_here(session: JobSession) -> list[Gain]:
+    """Return the totals of this aggregator's own devices."""
+    rows = select(columns.STAGES, columns.HELD_BACK).where(is_trusted(session), columns.HAS_SAMPLES)
+    reported = session.execute(rows.order_by(Device.id).limit(MOST_GAINING_DEVICES))
+    found = (Gain.of(map(read_stage, stages), held_back) for stages, held_back in reported if stages)
+    return _total_gains(replace(each, unhelped=int(each.verdict is Verdict.NO_HELP)) for each in found)
+
+
+def gain_in_fleet(session: JobSession, context: JobContext) -> Gain | None:
+    """Return the total that says the most, including the devices of leaves."""
+    totals = _total_gains([*gains_here(session), *context.fleet.peers.gains(context.name)])
+    if not totals:
+        return None
+    least = LEAST_SHARE * max(each.devices for each in totals)
+    common = (each for each in totals if each.devices >= least)
+    return max(common, key=lambda each: (each.is_proven, len(each.claims), "fine_tuned" in each.claims, each.devices))
+
+
+def _total_gains(gains: Iterable[Gain]) -> list[Gain]:
+    totals = dict[Hashable, Gain]()
+    for each in gains:
+        if figures := tuple(each.claims):
+            kind = frozenset(each.stages), figures, each.is_proven
+            totals[kind] = totals[kind] + each if kind in totals else each
+    return list(totals.values())

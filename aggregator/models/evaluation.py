@@ -20,12 +20,14 @@ from sqlalchemy import ColumnElement, exists, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
-from bitfleet.aggregator.models import classes, scores, stored_accuracy, versions
+from bitfleet.aggregator.models import classes, scores, versions
 from bitfleet.aggregator.planner.records import read_answers
 from bitfleet.aggregator.planner.versions.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
 from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.job_state import stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
+from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITES, FLEET_VALIDATION
 from bitfleet.protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy
 from bitfleet.protocol.classifier.class_names import listed
 from bitfleet.protocol.classifier.confidence import UNKNOWN
@@ -191,7 +193,7 @@ def accuracy_of(session: JobSession, context: JobContext | None, row: Model) -> 
     """Return the figure that every screen and file shows for a version. A stopped aggregator has no `context`."""
     if not row.held_out:
         return None
-    return best_of(stored_accuracy.tested(row), _validated(session, context, row))
+    return best_of(scores.tested_accuracy(row), _validated(session, context, row))
 
 
 def of_rungs(session: JobSession, context: JobContext | None) -> dict[str, ModelAccuracy]:
@@ -199,7 +201,7 @@ def of_rungs(session: JobSession, context: JobContext | None) -> dict[str, Model
     figures = {}
     for rung, row in versions.released(session).items():
         if row.is_top or scores.stored_for(session, row.backbone):
-            earlier = stored_accuracy.last_measured(session, row)
+            earlier = scores.last_measured(session, row)
             figures[rung] = accuracy_of(session, context, row) or accuracy_of(session, context, earlier)
     return {rung: figure for rung, figure in figures.items() if figure}
 
@@ -212,8 +214,8 @@ def _validated(session: JobSession, context: JobContext | None, row: Model) -> M
     is_seen = row.is_inherited or START_FINE_TUNED in credit.of_version(session, row.version)
     basis = Basis.SEEN if is_seen else accuracy.basis
     # An upgraded device misses its record only after its score has been stored.
-    unrecorded = max(accuracy.unrecorded_devices, stored_accuracy.count_unrecorded(session, row))
-    has_small_classes = stored_accuracy.has_small_classes(row)
+    unrecorded = max(accuracy.unrecorded_devices, scores.count_unrecorded(session, row))
+    has_small_classes = scores.has_small_classes(row)
     return accuracy.model_copy(
         update={"basis": basis, "has_small_classes": has_small_classes, "unrecorded_devices": unrecorded}
     )
@@ -224,7 +226,7 @@ def _on_devices(session: JobSession, context: JobContext | None, row: Model) -> 
 
     Older agents and leaves do not say how a score was validated, but their reports on any version do.
     """
-    stored = stored_accuracy.validated(row)
+    stored = scores.validated_accuracy(row)
     if stored is not None and stored.basis is not Basis.UNKNOWN:
         return stored
     found = _reports(session, context)
@@ -279,7 +281,7 @@ def _evaluation(
     if validated and row.new_site is not None:
         new_site = min(row.new_site, validated.value)  # it is no easier than the sites that are known
     held_back = validated.basis.value if validated and validated.basis in APPLIES_TO else total.held_back
-    record = best_of(stored_accuracy.tested(row), validated)
+    record = best_of(scores.tested_accuracy(row), validated)
     return Evaluation(row.version, devices, accuracy, validated, record, new_site, unjudged, held_back)
 
 
@@ -347,3 +349,30 @@ class _Names:
         for (label, answer), count in answers.items():
             named[self.of(label), self.of(answer)] += count
         return Accuracy.of(named)
+
+
+# --- what a version's model card says besides the metadata of its stored file ---
+
+
+def card_facts(session: JobSession, row: Model, precision: str, context: JobContext | None = None) -> dict[str, str]:
+    """Return the pretrained network, what fine-tuning lacked and, if this precision was measured, its accuracy."""
+    facts = credit.of_version(session, row.version)
+    accuracy = accuracy_of(session, context, row) if precision == row.rung else None
+    if accuracy and not accuracy.has_small_classes:
+        caveat = "" if accuracy.predicts_new_pictures else " Expect less on other days or objects."
+        facts[FLEET_ACCURACY] = f"{accuracy.value:.6f}"
+        facts[FLEET_VALIDATION] = " ".join([accuracy.method + caveat, *accuracy.caveats])
+        facts[FLEET_RECORD] = accuracy.model_dump_json()
+    if names := fine_tuned_without(session, row):
+        facts[FLEET_UNTRAINED_SITES] = str(len(names))
+    return facts
+
+
+def fine_tuned_without(session: JobSession, row: Model) -> list[str]:
+    """Name the devices with pictures that use a fine-tuned model, although none of their updates went into it.
+
+    Empty on a leaf, which does not know the rounds behind a version.
+    """
+    if not any(row.trained_in):
+        return []
+    return list(stored_tasks.users_not_merged_in(session, row.rung, tuple(row.trained_in)))

@@ -5,24 +5,29 @@ the kernel kills the child rather than the aggregator. Only a service does so: a
 """
 
 import logging
+import shutil
 import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
-from threading import Thread
+from pathlib import Path
+from threading import Lock, Thread
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.jobs.pretrained import cache
-from bitfleet.aggregator.models import calibrating
+from bitfleet.aggregator.models import backbone, calibrating
+from bitfleet.aggregator.models.timing_files import timed_rungs, timing_file
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.storage.tables import QuantizedBackbone
-from bitfleet.common.progress import Progress, ProgressLog
+from bitfleet.common.progress import Progress, ProgressLog, ignore
 from bitfleet.export.blas import one_thread
 from bitfleet.export.workers import run_one
+from bitfleet.protocol.wire.ladder import TimingFile
 
 LARGE: Final = 1_000_000
 """Networks with fewer parameters are quantized in less time than a process takes to start."""
@@ -159,3 +164,48 @@ def progress(context: JobContext, rung: str) -> str:
     else:
         wait = as_wait(context) or Wait(Why.QUANTIZING, rung)
     return wait.sentence(context.job.rung_name)
+
+
+# --- the roughly quantized files with which devices time a ladder, made when the first one asks ---
+# They are not among the blobs, of which those that no row refers to are removed after each round.
+
+_MAKING: Final = Lock()
+_LISTED: Final = WeakKeyDictionary[JobContext, tuple[tuple[str, ...], tuple[TimingFile, ...]]]()
+"""By job, the model and rungs that its files were made from, and those files."""
+
+
+def list_timing_files(context: JobContext) -> tuple[TimingFile, ...]:
+    """List the files of the `timed_rungs`, or none without a ladder. Raises AggregatorError or OSError."""
+    if not context.job.rungs:
+        return ()
+    with context.store.reading() as session:
+        top = backbone.quantized(session, backbone.origin(session).backbone).get(TOP_RUNG)
+    if top is None:
+        raise AggregatorError("the network is still being quantized")
+    rungs = timed_rungs(context.job)
+    folder = _timing_folder(context.fleet) / context.name
+    with _MAKING:
+        inputs, files = _LISTED.get(context, ((), ()))
+        if inputs != (top, *rungs) or not all((folder / each.digest.hex()).exists() for each in files):
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir(parents=True)
+            files = tuple(_store_timing_file(context, top, rung, folder) for rung in rungs)
+            _LISTED[context] = (top, *rungs), files
+    return files
+
+
+def find_timing_file(fleet: FleetContext, digest: str) -> Path | None:
+    paths = (_timing_folder(fleet) / job / digest for job in list(fleet.jobs))
+    return next(filter(Path.is_file, paths), None)
+
+
+def _store_timing_file(context: JobContext, top: str, rung: str, folder: Path) -> TimingFile:
+    log.info("making a file with which devices time %s", rung)
+    onnx = _run_task(context, timing_file, (context.fleet.blobs.folder, top, rung), ignore)
+    digest = sha256(onnx).digest()
+    (folder / digest.hex()).write_bytes(onnx)
+    return TimingFile(rung, digest, len(onnx))
+
+
+def _timing_folder(fleet: FleetContext) -> Path:
+    return fleet.blobs.folder.with_name("timing")

@@ -13,7 +13,7 @@ from sqlalchemy import Subquery, func, literal, select
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs import shared_job
-from bitfleet.aggregator.models import evaluation, exports, release, stored_accuracy, versions
+from bitfleet.aggregator.models import evaluation, exports, scores, versions
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop, Rating
@@ -121,7 +121,9 @@ def _by_devices(session: JobSession, context: JobContext) -> Rating | None:
     """Return the accuracy that devices report, unless earlier versions were measured on other kinds of group."""
     found = _reported(session, context)
     if found is None:
-        has_any = release.of(context.job).devices_evaluate and best(session, BY_DEVICES)  # `latest` would read all
+        has_any = versions.release_rule(context.job).devices_evaluate and best(
+            session, BY_DEVICES
+        )  # `latest` would read all
         return latest(session, BY_DEVICES) if has_any else None
     return _rating(found) if _held_back(found) == _compared_on(session) else None
 
@@ -141,7 +143,7 @@ def _compared_on(session: JobSession) -> str:
 
 def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
     """Return the evaluation of the newest version of the top rung that enough devices have evaluated."""
-    if not release.of(context.job).devices_evaluate:
+    if not versions.release_rule(context.job).devices_evaluate:
         return None
     found = evaluation.by_version(session, context)
     models = {version: session.get_one(Model, version) for version in found}
@@ -166,7 +168,7 @@ def save_reports(session: JobSession, context: JobContext, *, is_whole_fleet: bo
         model.rated_accuracy = rating.accuracy
         model.rated_pictures = rating.pictures
         if is_whole_fleet:
-            stored_accuracy.store_validated(model, found.validated)
+            scores.store_validated(model, found.validated)
 
 
 def record_settings(context: JobContext, ignored: Collection[str] = ()) -> None:

@@ -1,7 +1,7 @@
-"""Write the files of a version that is a backbone and a classifier, without reading the backbone's weights again.
+"""Put a new classifier on a backbone, without reading the backbone's weights again.
 
-Both files are stored as patches. The weights still have the digest of a whole model, because leaves and users download
-them by it. What is known of each backbone stays in memory, so the first version after a start takes longer.
+Only this module looks at the backbone's table of layers for that. What is known of each backbone stays in memory, so
+the first version after a start takes longer.
 """
 
 import zlib
@@ -9,25 +9,91 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from bitfleet.aggregator.models import backbone, test_features
+from bitfleet.aggregator.models import backbone, test_pictures
 from bitfleet.aggregator.models.test_pictures import LabelledPictures
 from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.tables import Model
 from bitfleet.common.heap import release_memory
 from bitfleet.export.backbone import CheckedBackbone, can_replace_classifier, export_backbone, replace_classifier
 from bitfleet.export.batch import ExportJob
+from bitfleet.export.blas import one_thread
 from bitfleet.export.check import Export
 from bitfleet.export.pictures import resized
+from bitfleet.export.reference import IntegerNetwork
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.noise import noise_pictures
 from bitfleet.protocol.model import patch
-from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import Precision, UInt8
+
+# --- the shape and the scale of a backbone's features ---
+# Only this module and `version_files` look at the backbone's table of layers for that.
+
+KEPT_SCALES: Final = 256
+"""Backbones whose scale is kept, so that a new label does not wait for it. Each takes a few kilobytes."""
+
+
+class FeatureShape(NamedTuple):
+    """The number of features, how many of them come before the layout's, and the most classes."""
+
+    inputs: int
+    roots: int
+    outputs: int
+
+
+class FeatureScale(NamedTuple):
+    """The real value of one feature code, and the codes of pictures of noise."""
+
+    step: float
+    noise_NI: UInt8
+
+
+_SCALES: Final = dict[tuple[str, str], FeatureScale]()
+
+
+def feature_shape(network: Architecture) -> FeatureShape:
+    weight_shape = network.layers[-1].weight_shape
+    assert weight_shape is not None, "the last layer is a classifier"
+    return FeatureShape(weight_shape[1], roots_of(network), network.classes)
+
+
+def feature_scale(context: JobContext, row: Model) -> FeatureScale:
+    """Raises BlobError or ModelError if the backbone has to be read, and is damaged."""
+    with context.store.reading() as session:
+        digest = backbone.integers_of(session, row)
+    scale = _SCALES.get((digest, row.rung))
+    if scale is None:
+        integers = context.models.read(digest)
+        precision = backbone.precision_at(row)
+        scale = FeatureScale(backbone.features_step(integers, precision), _noise_codes(integers, precision))
+        if len(_SCALES) >= KEPT_SCALES:
+            _SCALES.clear()
+        _SCALES[digest, row.rung] = scale
+    return scale
+
+
+def _noise_codes(integers: GlobalModel, precision: Precision) -> UInt8:
+    """Return the feature codes [N, I] of pictures of noise, which show how far away unrelated pictures are."""
+    network = IntegerNetwork.of(integers.network, precision, integers.tensors(precision))
+    features = network.architecture.layers[-1].inputs[0]
+    pictures_NCHW = noise_pictures(network.architecture.input_shape)
+    with one_thread():
+        return np.array([network.activations(each[None])[features].ravel() for each in pictures_NCHW], np.uint8)
+
+
+# --- the files of a version ---
+# Both are stored as patches. The weights still have the digest of a whole model, because leaves and users download them
+# by it. Both files are stored as patches. The weights still have the digest of a whole model, because leaves and users
+# download them by it. What is known of each backbone stays in memory, so the first version after a start takes longer.
 
 T = TypeVar("T")
 MOST_KEPT: Final = 12
@@ -147,7 +213,7 @@ def export_on_backbone(
     def with_classifier(skeleton: GlobalModel, checked: CheckedBackbone, file: bytes, job: ExportJob) -> Export:
         features = None
         if tested is not None:
-            features = test_features.labelled_features(context, tested, integers, rung, lambda: file)
+            features = test_pictures.labelled_features(context, tested, integers, rung, lambda: file)
         export, checked = replace_classifier(checked, file, job, features)
         _remember(exported, key, (skeleton, checked))
         return export
@@ -168,7 +234,7 @@ def export_on_backbone(
     if tested is not None:
         return with_classifier(skeleton, checked, export.model, job)
     _remember(exported, key, (skeleton, checked))
-    test_features.prefetch(context, integers, rung, export.model)
+    test_pictures.prefetch(context, integers, rung, export.model)
     return export
 
 

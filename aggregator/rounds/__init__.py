@@ -21,14 +21,20 @@ from bitfleet.aggregator.background import NotYet
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import exports
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.rounds import leaf, stopping
-from bitfleet.aggregator.rounds.closing import announce, merge, validate
-from bitfleet.aggregator.rounds.collecting import close, collect, offer_rest
-from bitfleet.aggregator.rounds.failing import abort, end_rest, resting_until
+from bitfleet.aggregator.rounds import leaf, schedulers
+from bitfleet.aggregator.rounds.closing import announce, close, collect, merge, offer_rest, validate
+from bitfleet.aggregator.rounds.masked import unmask
 from bitfleet.aggregator.rounds.moves import ACCEPTING, MOVES, IllegalMove, newest
 from bitfleet.aggregator.rounds.opening import offer, outdated, plan
-from bitfleet.aggregator.rounds.paths.masked import unmask
-from bitfleet.aggregator.rounds.restoring import _resume_withdrawal, aborted_for, reset, roll_back
+from bitfleet.aggregator.rounds.rollback import (
+    abort,
+    aborted_for,
+    end_rest,
+    reset,
+    resting_until,
+    resume_withdrawal,
+    roll_back,
+)
 from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.scheduler.tasks import mark_missed
 from bitfleet.aggregator.storage.tables import Round, RoundState, Task
@@ -62,11 +68,11 @@ def advance(context: JobContext) -> bool:
         abort(context, why, Ending.SUPERSEDED)
         end_rest(context)
         return True
-    if current is not None and _resume_withdrawal(context, current):
+    if current is not None and resume_withdrawal(context, current):
         return True
     if decisions.choose_next_rungs(context):
         return True
-    stopping.check(context)
+    schedulers.stop_unwanted_training(context)
     if background.is_running(context, background.Lane.EXPORT):  # the next step waits for these files
         return False
     try:

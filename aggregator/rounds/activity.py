@@ -11,9 +11,8 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import backbone, classes, quantizing, versions
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import Wait, Why
-from bitfleet.aggregator.rounds import absence, kinds
+from bitfleet.aggregator.rounds import closing, kinds, leaves, masked
 from bitfleet.aggregator.rounds.moves import ACCEPTING
-from bitfleet.aggregator.rounds.paths import leaves, masked
 from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, resumes_at, terms_of
 from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
@@ -95,7 +94,7 @@ def _awaited(session: JobSession, context: JobContext, current: Round, leaves: i
     own = Task.round == current.number
     left_s = current.deadline_at - context.fleet.clock()
     left_s = min(left_s, current.deadline_s if current.state is RoundState.COLLECTING else context.job.extension_s)
-    offline = absence.offline(session, own)
+    offline = closing.offline_devices(session, own)
     away = f" {_named(offline)} went offline." if offline else ""
     if current.state is RoundState.OFFERED:
         return " It is waiting for the broker to accept its offers."

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from contextlib import nullcontext
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import exports, ratings, scores, stored_accuracy, versions
+from bitfleet.aggregator.models import exports, ratings, scores, versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.rounds.moves import move, releasing
@@ -58,9 +58,9 @@ def release(
             candidates.complete_move(session, context, made.version)
         if made.held_out == base.held_out:
             scores.renumber(session, base, made.version)
-        if stored_accuracy.needs_test(context, made):
+        if scores.needs_test(context, made):
             own = next((file for file in kept if file.precision == made.rung), None)
-            stored_accuracy.record_test(session, context, made, own)
+            scores.record_test(session, context, made, own)
         if made.is_top:
             _outdate_unused(session, context, made)
             if goes_back:

@@ -21,7 +21,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import DEVICES
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.outliers import find_outliers
-from bitfleet.aggregator.models import classes, forgotten, ratings, release
+from bitfleet.aggregator.models import classes, forgotten, ratings, versions
 from bitfleet.aggregator.planner.versions.regressions import Drop, Rating
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession
@@ -57,7 +57,7 @@ class Regression:
 def uses_hold_out(context: JobContext) -> bool:
     """Devices vote only when they train from scratch, so a pretrained fleet always uses its hold-out set."""
     job = context.job
-    return bool(job.gate_points) and release.of(job).uses_hold_out and context.hold_out is not None
+    return bool(job.gate_points) and versions.release_rule(job).uses_hold_out and context.hold_out is not None
 
 
 def lost_on_hold_out(context: JobContext, current: Round, kept: Iterable[ModelFile]) -> Drop | None:
@@ -74,7 +74,11 @@ def lost(context: JobContext, rated: Iterable[Rating]) -> Drop | None:
             best = ratings.best(session, rating.precision)
             if last and Drop(last, rating).points > context.job.gate_points:
                 falls.append(Drop(last, rating))
-            elif best and release.of(context.job).drifts and Drop(best, rating).exceeds(ratings.limit(context)):
+            elif (
+                best
+                and versions.release_rule(context.job).drifts
+                and Drop(best, rating).exceeds(ratings.limit(context))
+            ):
                 falls.append(Drop(best, rating))
     return ratings.worst(falls)
 

@@ -17,13 +17,12 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.jobs import defaults, shared_job
 from bitfleet.aggregator.merge.global_model import ModelError
-from bitfleet.aggregator.models import classes, exports, release, versions
+from bitfleet.aggregator.models import classes, exports, versions
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.rounds import closing, kinds, opening, paths
-from bitfleet.aggregator.rounds.failing import abort
+from bitfleet.aggregator.rounds import closing, kinds, leaves, opening, paths
 from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import ACCEPTING, changed, move
-from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.rounds.rollback import abort
 from bitfleet.aggregator.scheduler import leaf_ladder
 from bitfleet.aggregator.scheduler.ladder import forgetting, requests
 from bitfleet.aggregator.scheduler.tasks import committed, mean_loss, terms_of, was_put_off
@@ -191,7 +190,7 @@ def validate(context: JobContext, current: Round) -> bool:
 
 def keep_missing(context: JobContext) -> bool:
     """Export a precision that the root has not, if a leaf can do so."""
-    return release.of(context.job).leaves_export and exports.keep_missing(context)
+    return versions.release_rule(context.job).leaves_export and exports.keep_missing(context)
 
 
 def _learned(version: Version) -> dict[str, Any]:

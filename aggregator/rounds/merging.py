@@ -7,6 +7,9 @@ its workers. Sums are exact, so they may be made in parts, in any order.
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
+
+import numpy as np
 
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.privacy.accountant import Noise
@@ -24,6 +27,7 @@ from bitfleet.common.number_formats import plural
 from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, read
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.errors import Refusal, RemoteProtocolError
+from bitfleet.protocol.model.architecture import Role
 from bitfleet.protocol.model.initial import derive_profile
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.privacy import votes
@@ -140,3 +144,20 @@ def with_derived_profiles(model: GlobalModel, precisions: Sequence[Precision]) -
         for precision in precisions
     }
     return replace(model, profiles=profiles)
+
+
+STOSIGN_REACH: Final = 4.0
+"""The ratio of a `stosign` step to the root mean square of the tensor's last change."""
+
+
+def announced_steps(before: GlobalModel, after: GlobalModel) -> tuple[float, ...]:
+    """Return a `stosign` step for each weight tensor in wire order, or nothing if any step would be 0.
+
+    With shared steps, all updates of a round add up as integers. A step should cover most changes of a tensor and no
+    more, because the variance of a bit is s² − v² (`protocol.codec.sign`). It is estimated from the last round's change
+    times `STOSIGN_REACH`, since individual devices move further than their mean.
+    """
+    names = [spec.name for spec in after.network.tensors(FP32) if spec.role is Role.WEIGHT]
+    moved = (np.square(after.shared[name] - before.shared[name], dtype=np.float64).mean() for name in names)
+    steps = tuple(float(np.float32(STOSIGN_REACH * np.sqrt(square))) for square in moved)
+    return steps if all(steps) else ()

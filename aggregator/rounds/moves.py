@@ -1,4 +1,4 @@
-"""The state table of rounds, and the transaction that moves a round from one state to the next."""
+"""The states of a round: the legal moves, the transaction that makes one, and the words for where a round stands."""
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -7,10 +7,14 @@ from typing import Final
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import exports, ratings
-from bitfleet.aggregator.scheduler.tasks import announce_state, committed, newest_round
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.waits import Ending
+from bitfleet.aggregator.scheduler.tasks import announce_state, committed, newest_round, terms_of
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Model, Round, RoundState
+from bitfleet.aggregator.storage.tables import FINISHED, Model, Round, RoundCode, RoundState
 from bitfleet.aggregator.transport.leaves.messages import ModelFile
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.model.rung_names import RungNamer
 
 MOVES: Final[Mapping[RoundState, frozenset[RoundState]]] = MappingProxyType(
     {
@@ -102,3 +106,49 @@ def releasing(
         session.flush()
         exports.register(session, context, made.version, files)
         yield session
+
+
+# --- what a round is doing, or what it did; its stored note may date from when it began ---
+
+_PAUSED: Final[dict[str, str]] = {
+    RoundCode.SOLVE: "left the remaining feature sums for {rung} to a later round",
+    RoundCode.SCORE: "left the remaining scores for {rung} to a later round",
+}
+
+
+def summary(row: Round, named: RungNamer = str) -> str:
+    rung = named(terms_of(row).rung or TOP_RUNG)
+    if row.ending == Ending.PAUSED:
+        if row.kind in _PAUSED:
+            return _PAUSED[row.kind].format(rung=rung)
+        if row.kind == RoundCode.TUNE and row.deadline_at <= (row.closed_at or 0.0):  # an operator's abort holds it
+            return f"began {_describe_step(row, rung, named)}, and left the updates to a later round"
+    return row.note if row.ending else _describe_work(row, rung, named)
+
+
+def _describe_work(row: Round, rung: str, named: RungNamer) -> str:
+    is_over = row.state in FINISHED
+    match row.kind:
+        case RoundCode.TUNE:
+            return f"{'fine-tuned' if is_over else 'fine-tuning'} {_describe_step(row, rung, named)}"
+        case RoundCode.SCORE:
+            return f"{'measured' if is_over else 'measuring'} the accuracy of {rung}"
+        case RoundCode.SOLVE:
+            pictures = terms_of(row).solved.get("pictures")
+            source = f" from {plural(pictures, 'picture')}" if pictures else ""
+            if terms_of(row).is_turning:
+                source += ", trying flips"
+            work = f"{'fitted' if is_over else 'fitting'} the classifier of {rung}{source}"
+            return f"{work}; {row.note}" if row.note else work
+        case RoundCode.CALIBRATE:
+            return ""
+    return row.note
+
+
+def _describe_step(row: Round, rung: str, named: RungNamer) -> str:
+    terms = terms_of(row)
+    names = " and ".join(map(named, terms.rungs)) or rung
+    if not terms.rounds:
+        return names
+    run = "second run, " if terms.is_second_run else ""
+    return f"{names}, {run}step {terms.rounds_done + 1} of {terms.rounds}"

@@ -7,6 +7,7 @@ leaves the job as it was.
 """
 
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -17,22 +18,25 @@ from bitfleet.aggregator.jobs import defaults
 from bitfleet.aggregator.jobs.pretrained import credit, layout
 from bitfleet.aggregator.jobs.stored_jobs import precisions_in
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models import backbone, ratings, versions
 from bitfleet.aggregator.models.initial_model import is_other_network, model_of, origin_of, starting_model
 from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import moves
-from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES, newest
-from bitfleet.aggregator.scheduler import decisions
+from bitfleet.aggregator.rounds.rollback import abort
+from bitfleet.aggregator.scheduler import decisions, inherited
 from bitfleet.aggregator.scheduler.ladder import candidates, stages
 from bitfleet.aggregator.scheduler.tasks import committed, mark_missed
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import NextNetwork
+from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState, Task
 from bitfleet.export.weights import Weights
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.levels import CAPABILITY, Levels, covering
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.networks import parse, pretrained_of, with_levels
@@ -93,7 +97,7 @@ def _to_layout(context: JobContext) -> None:
         origin = backbone.origin(session)
         digest = backbone.quantized(session, origin.backbone).get(str(TOP), origin.digest)  # it has the float weights
     old = context.models.read(digest)
-    begin_move(context, model_of(layout.with_layout(Weights(old.network, (FP32,), old.tensors(FP32)))), NOTE)
+    _begin_move(context, model_of(layout.with_layout(Weights(old.network, (FP32,), old.tensors(FP32)))), NOTE)
 
 
 def _to_network(context: JobContext) -> None:
@@ -104,10 +108,10 @@ def _to_network(context: JobContext) -> None:
         model = starting_model(context.start, context.job.architecture)
     except StartError as error:
         raise StartError(f"job {context.name} has not moved to {network.title}, and is unchanged: {error}") from error
-    begin_move(context, model, f"the fleet moves to {network.title}", origin_of(context.start))
+    _begin_move(context, model, f"the fleet moves to {network.title}", origin_of(context.start))
 
 
-def begin_move(context: JobContext, model: GlobalModel, note: str, origin: str = "") -> None:
+def _begin_move(context: JobContext, model: GlobalModel, note: str, origin: str = "") -> None:
     """Store the network that `context.job` names. `origin` identifies its pretrained weights, if they are new."""
     with context.store.reading() as session:
         current = versions.current(session)
@@ -178,3 +182,57 @@ def _end_round(context: JobContext, note: str) -> int:
         with moves.move(context, RoundState.ANNOUNCED):
             pass
     return last.number if last else 0
+
+
+# --- the scale of brightness of the devices' pictures (BF-296) ---
+# The levels are a part of the architecture. Other levels give other features, so the job moves to them as it would to
+# another network, and no features or sums are used with the wrong ones.
+
+
+def follow_levels(context: JobContext) -> bool:
+    """Between rounds, begin a move if the devices' pictures need other levels. Return whether one has begun."""
+    if not context.has_new_levels or context.move or not context.fleet.peers.is_alone:
+        return False
+    with context.store.reading() as session:
+        levels = covering(map(_parse_levels, stored_devices.reported_levels(session)))
+        architecture = with_levels(context.job.architecture, levels)
+        if levels is None or architecture == context.job.architecture:
+            context.has_new_levels = False
+            return False
+        if obstacle := _obstacle(session):
+            _warn_once(context, f"its pictures need the scale of brightness {levels}, but {obstacle}")
+            return False
+        origin = backbone.origin(session)
+    model = replace(context.models.read(origin.digest), architecture=architecture)
+    old = context.job
+    context.job = replace(old, architecture=architecture)
+    try:
+        _begin_move(context, model, f"the fleet moves to the scale of brightness {levels}")
+    except BaseException:
+        context.job = old
+        raise
+    ratings.record_settings(context)
+    return True
+
+
+def _parse_levels(text: str) -> Levels | None:
+    with suppress(Malformed):
+        return Levels.parse(text)
+    return None
+
+
+def _obstacle(session: JobSession) -> str:
+    """A move keeps neither fine-tuning nor a start file's classifier. One odd picture must not cost those."""
+    if any(backbone.is_trained(session, row) for row in versions.released(session).values()):
+        return "a change would lose its fine-tuning"
+    if inherited.start_classifiers(session):
+        return "a change would lose the classifier of its start file"
+    if name := stored_devices.member_without(session, CAPABILITY):
+        return f"the agent of {name} is too old"
+    return ""
+
+
+def _warn_once(context: JobContext, warning: str) -> None:
+    if warning != context.levels_warning:
+        context.levels_warning = warning
+        log.warning("job %s: %s", context.name, warning)

@@ -13,10 +13,9 @@ from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.bits.policy import BudgetError
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.trainers import selection
-from bitfleet.aggregator.rounds import eligibility, kinds, schedulers
+from bitfleet.aggregator.rounds import eligibility, kinds, leaves, masked, schedulers
+from bitfleet.aggregator.rounds.masked import Masking
 from bitfleet.aggregator.rounds.moves import ACCEPTING, move
-from bitfleet.aggregator.rounds.paths import leaves, masked
-from bitfleet.aggregator.rounds.paths.masked import Masking
 from bitfleet.aggregator.scheduler import quarantine, tasks, trainers
 from bitfleet.aggregator.scheduler.tasks import (
     announce_state,

@@ -15,8 +15,7 @@ from bitfleet.aggregator.jobs import defaults, shared_job
 from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
 from bitfleet.aggregator.members import joining, placing
 from bitfleet.aggregator.models import classes, initial_model, ratings
-from bitfleet.aggregator.rounds import kinds, leaf, new_features
-from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.rounds import kinds, leaf, leaves, new_features
 from bitfleet.aggregator.scheduler import inherited
 from bitfleet.aggregator.server import leaf_report
 from bitfleet.aggregator.storage import entries, secret_files, state_dir

@@ -16,9 +16,8 @@ from bitfleet.aggregator.members import placing, rollout
 from bitfleet.aggregator.models import classes, deployed, exports
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
-from bitfleet.aggregator.rounds import kinds
-from bitfleet.aggregator.rounds.paths import masked
-from bitfleet.aggregator.rounds.paths.masked import Masking
+from bitfleet.aggregator.rounds import kinds, masked
+from bitfleet.aggregator.rounds.masked import Masking
 from bitfleet.aggregator.scheduler import decisions, energy_ledger, tasks
 from bitfleet.aggregator.scheduler.ladder import forgetting, validation
 from bitfleet.aggregator.scheduler.ladder.collected_sums import has_no_labels

@@ -14,7 +14,7 @@ from typing import Final
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.health.maintenance import repair
-from bitfleet.aggregator.models import release
+from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.server.error_guard import ErrorGuard
 from bitfleet.aggregator.server.publisher import Publisher
 from bitfleet.aggregator.server.stepping import step
@@ -133,7 +133,7 @@ class JobLoop:
         until_s = time.thread_time() + STEPS_S
         is_large = context.job.network.parameters >= LARGE
         while not self._guard.stopping.is_set() and self._step(context, until_s):
-            if is_large and release.of(context.job).is_rare:
+            if is_large and versions.release_rule(context.job).is_rare:
                 context.models.release()
             if time.thread_time() > until_s:
                 return True

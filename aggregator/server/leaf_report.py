@@ -7,8 +7,8 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import devices, health
 from bitfleet.aggregator.api import summaries
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.models import classes, evaluation, gains
-from bitfleet.aggregator.rounds import absence, eligibility, kinds, opening
+from bitfleet.aggregator.models import classes, deployed, evaluation
+from bitfleet.aggregator.rounds import closing, eligibility, kinds, opening
 from bitfleet.aggregator.scheduler import leaf_ladder
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.aggregator.transport.leaves.messages import LeafJob, LeafReport
@@ -50,7 +50,7 @@ def _of_job(context: JobContext) -> LeafJob:
             named,
             summaries.summary(session).model_dump(),
             evaluation.reports(session),
-            stalled=absence.is_stalled(session, context, ready + for_ladder),
+            stalled=closing.is_stalled(session, context, ready + for_ladder),
             ladder=ladder,
-            gains=gains.here(session),
+            gains=deployed.gains_here(session),
         )

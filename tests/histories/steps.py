@@ -476,7 +476,7 @@ def change_network(world: World) -> None:
     world.jobs[MAIN] = replace(JOB, architecture=other)
     if context.move is None:  # these networks have no file for the settings to name
         context.job = world.jobs[MAIN]
-        new_features.begin_move(context, GlobalModel.fresh(other, JOB.seed), "the fleet moves")
+        new_features._begin_move(context, GlobalModel.fresh(other, JOB.seed), "the fleet moves")
     world.start(ROOT)
     world.judge.excuse_trainings()
     world.judge.returns.excuse()

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from bitfleet.aggregator.planner import waits
-from bitfleet.aggregator.rounds import absence, gate
-from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.rounds import closing, gate, leaves
 from bitfleet.protocol.classifier.accuracy import NOT_KNOWN
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
 
@@ -21,7 +20,7 @@ SEARCHES = {"startswith", "endswith", "contains", "like", "in_", "not_in", "find
 READ_OTHERS_WORDS = ("aggregator/storage/migrations", "aggregator/storage/databases")
 """They read the notes of earlier releases, and the errors of databases."""
 STORED = {
-    absence.WENT_OFFLINE: "went offline",
+    closing.WENT_OFFLINE: "went offline",
     gate.FAR_LARGER: "its update is far larger than the others",
     gate.MORE_PICTURES: "its update is larger than the others, but it also has more pictures",
     leaves.TOO_LATE: "came too late to count",

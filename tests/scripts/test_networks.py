@@ -14,7 +14,7 @@ from bitfleet.aggregator import config, health
 from bitfleet.aggregator.api import added_jobs
 from bitfleet.aggregator.commands.export_rung import stored_job
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.models import card_facts, versions
+from bitfleet.aggregator.models import evaluation, versions
 from bitfleet.aggregator.planner.budgets import MODEL_MEMORY
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.rungs.options import memory_bytes
@@ -134,7 +134,7 @@ def test_a_name_stands_for_its_usual_weights(tmp_path: Path) -> None:
 @pytest.mark.scenario
 def test_a_fleet_moves_there_and_back_without_a_model_that_knows_less(pair: Pair) -> None:
     first = pair.read(versions.current)
-    credited = pair.read(lambda session: card_facts.of_version(session, first, "W8A8"))["pretrained"]
+    credited = pair.read(lambda session: evaluation.card_facts(session, first, "W8A8"))["pretrained"]
     for network in ("mobilenetv2", "dinov2", "resnet18"):
         pair.move(network)
         pair.rest()
@@ -143,7 +143,7 @@ def test_a_fleet_moves_there_and_back_without_a_model_that_knows_less(pair: Pair
         assert pair.read(versions.current).coverage == first.coverage
         assert settings(pair.folder).job == settings(pair.folder, network=network).job == pair.fleet.context.job
         old, new = pair.read(
-            lambda session: [card_facts.of_version(session, row, "W8A8") for row in (first, versions.current(session))]
+            lambda session: [evaluation.card_facts(session, row, "W8A8") for row in (first, versions.current(session))]
         )
         assert old["pretrained"] == credited
         assert (new["pretrained"] == credited) == (network == "resnet18")

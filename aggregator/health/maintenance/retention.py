@@ -25,9 +25,9 @@ from typing import Final
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.health.maintenance import pruning
-from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, release, versions
-from bitfleet.aggregator.rounds.paths import leaves
-from bitfleet.aggregator.rounds.paths.direct import may_wait
+from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, versions
+from bitfleet.aggregator.rounds import leaves
+from bitfleet.aggregator.rounds.paths import may_wait
 from bitfleet.aggregator.scheduler.ladder import fine_tuning, forgetting
 from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round, terms_of
 from bitfleet.aggregator.storage.blobs import BlobReader, Blobs
@@ -84,7 +84,7 @@ def tidy(context: JobContext) -> bool:
     if context.fleet.keep.rounds:
         remove_old(context.fleet)
     pruning.end_overdue_tasks(context)
-    if release.of(context.job).prunes and context.fleet.keep.rounds and not context.fleet.blobs.awaited:
+    if versions.release_rule(context.job).prunes and context.fleet.keep.rounds and not context.fleet.blobs.awaited:
         pruning.prune(context, over)
     return context.tidied_after == over
 

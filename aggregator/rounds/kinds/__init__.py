@@ -8,11 +8,10 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.strategies import KindName
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
-from bitfleet.aggregator.rounds.kinds.calibrate import CALIBRATE
 from bitfleet.aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
 from bitfleet.aggregator.rounds.kinds.score import SCORE
 from bitfleet.aggregator.rounds.kinds.solve import SOLVE
-from bitfleet.aggregator.rounds.kinds.train import TRAIN
+from bitfleet.aggregator.rounds.kinds.train import CALIBRATE, TRAIN
 from bitfleet.aggregator.rounds.kinds.tune import TUNE
 from bitfleet.aggregator.rounds.kinds.vote import VOTE
 from bitfleet.aggregator.scheduler.view import Step

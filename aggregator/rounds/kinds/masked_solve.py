@@ -15,8 +15,8 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models import classes, versions
-from bitfleet.aggregator.models.classes.naming import _hides_classes
-from bitfleet.aggregator.models.features import feature_shape
+from bitfleet.aggregator.models.classes import hides_classes
+from bitfleet.aggregator.models.version_files import feature_shape
 from bitfleet.aggregator.rounds.kinds.base import Checked, Tally
 from bitfleet.aggregator.rounds.kinds.solve import FeatureTotal, Solve
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, wanted_sums
@@ -68,7 +68,7 @@ class MaskedTotal(FeatureTotal):
         current.terms = current.terms | {"sums": fingerprint, "pictures": counts}
         stored_sums.invalidate_for_masks(session)
         offers = map(offer_of, tasks_of(session, current.number)[:1])  # they all have the same classes
-        is_outdated = any(_hides_classes(session, offer.classes) for offer in offers)
+        is_outdated = any(hides_classes(session, offer.classes) for offer in offers)
         for row in devices.members(session):
             if header := self._headers.get(row.id):
                 session.merge(

@@ -13,7 +13,7 @@ from pydantic import TypeAdapter
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.models import backbone, scores, stored_accuracy, versions
+from bitfleet.aggregator.models import backbone, scores, versions
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.planner.next_work import can_release, judgement
 from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement, Outcome, outcome_of
@@ -162,7 +162,7 @@ class Score(RoundKind):
         collect(total := self.new_sum(context, current))
         with move(context, RoundState.VALIDATING) as (session, moved):
             base = session.get_one(Model, current.base_version)
-            stored_accuracy.record_scores(session, base.backbone, total.by_device)
+            scores.record_scores(session, base.backbone, total.by_device)
             _drop_unrenewed(session, context, base)
             moved.candidate = base.digest
 

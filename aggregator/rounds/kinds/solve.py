@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
-from bitfleet.aggregator.models import backbone, classes, test_features, version_files, versions
+from bitfleet.aggregator.models import backbone, classes, test_pictures, version_files, versions
 from bitfleet.aggregator.models.base_models import BaseModel
-from bitfleet.aggregator.models.features import feature_scale, feature_shape
+from bitfleet.aggregator.models.version_files import feature_scale, feature_shape
 from bitfleet.aggregator.planner.next_work import can_release
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import committing, gate
@@ -105,7 +105,7 @@ class FeatureTotal(Sum):
         with self.context.store.reading() as session:
             base = session.get_one(Model, self.current.base_version)
         with suppress(ExportError):  # the version's export reports it
-            if found := test_features.features_for_version(self.context, base):
+            if found := test_pictures.features_for_version(self.context, base):
                 return HoldOutCodes(found.features_NI, found.labels_N, self.context.job.gate_points / 100)
         return None
 

@@ -8,6 +8,7 @@ still training are not asked again, so no device waits for another.
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy import ColumnElement, false, select
@@ -19,7 +20,7 @@ from bitfleet.aggregator.jobs.plugin_settings import usable_recipe
 from bitfleet.aggregator.merge import MergeError, learning_rate
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Merging
-from bitfleet.aggregator.models import base_models, exports, release, versions
+from bitfleet.aggregator.models import base_models, exports, versions
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.bits.rates import FIXED
@@ -30,8 +31,8 @@ from bitfleet.aggregator.rounds import adaptive_rates, gate
 from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Collect, Sum, Tally
 from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
+from bitfleet.aggregator.rounds.merging import announced_steps
 from bitfleet.aggregator.rounds.moves import ACCEPTING, releasing
-from bitfleet.aggregator.rounds.steps import announced
 from bitfleet.aggregator.scheduler import decisions, tasks
 from bitfleet.aggregator.scheduler.tasks import (
     Coding,
@@ -45,7 +46,17 @@ from bitfleet.aggregator.scheduler.tasks import (
 )
 from bitfleet.aggregator.scheduler.view import Due, FleetView, Rejection, Step
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
+from bitfleet.aggregator.storage.tables import (
+    CALIBRATION,
+    Device,
+    LeafSum,
+    Model,
+    Round,
+    RoundCode,
+    RoundState,
+    Task,
+    Update,
+)
 from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.method import STORED, Method
@@ -247,7 +258,7 @@ def _next_version(context: JobContext, current: Round) -> tuple[Model, decisions
     made.precisions = sorted(context.models.read(made.digest).profiles)
     with context.store.reading() as session:
         choices = decisions.choose_all(session, job, made.precisions, over=made.version == job.last_round)
-        return made, choices, release.of(job).to_run(session, made.version, made.precisions)
+        return made, choices, versions.release_rule(job).to_run(session, made.version, made.precisions)
 
 
 def _release(
@@ -270,7 +281,9 @@ def _codec_steps(context: JobContext, model: Model) -> tuple[float, ...]:
         return ()
     with context.store.reading() as session:
         before = session.scalar(select(Model).where(Model.version < model.version).order_by(Model.version.desc()))
-    return () if before is None else announced(context.models.read(before.digest), context.models.read(model.digest))
+    return (
+        () if before is None else announced_steps(context.models.read(before.digest), context.models.read(model.digest))
+    )
 
 
 def _without_harm(total: WeightSum, merged: GlobalModel, collect: Collect) -> tuple[GlobalModel, Drop | None]:
@@ -296,3 +309,28 @@ def _without_harm(total: WeightSum, merged: GlobalModel, collect: Collect) -> tu
     return model, Drop(
         without_them, with_them, tuple(sorted({each.device for each in total.parts if each.task in tasks}))
     )
+
+
+# --- rounds in which devices measure the moments and steps of the merged model, without training it ---
+
+
+class Calibrate(Train):
+    """A measurement describes one version, so it never counts in a later round."""
+
+    name = RoundCode.CALIBRATE
+    carries_over = False
+
+    def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
+        return frozenset({"calibrate_every", "calibrate_last"})
+
+    def _has_turn(self, job: Job, number: int) -> bool:
+        return job.calibrates(number)
+
+    def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
+        return replace(super().terms(context, number, step), calibrates=True)
+
+    def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
+        current.note = CALIBRATION
+
+
+CALIBRATE: Final = Calibrate()

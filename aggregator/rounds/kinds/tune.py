@@ -31,7 +31,7 @@ from bitfleet.aggregator.rounds import adaptive_rates, committing
 from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Collect, Tally
 from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum
-from bitfleet.aggregator.rounds.steps import announced
+from bitfleet.aggregator.rounds.merging import announced_steps
 from bitfleet.aggregator.scheduler import trainers
 from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning
 from bitfleet.aggregator.scheduler.ladder.flipping import plan_of
@@ -329,4 +329,4 @@ def _codec_steps(context: JobContext, row: Model, start: GlobalModel, trained: A
         before = terms_of(session.get_one(Round, row.version)).start
     if before not in context.fleet.blobs:
         return ()
-    return announced(part_of(context.models.read(before), trained), part_of(start, trained))
+    return announced_steps(part_of(context.models.read(before), trained), part_of(start, trained))

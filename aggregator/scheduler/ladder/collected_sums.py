@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes, versions
+from bitfleet.aggregator.models.classes import hides_classes
 from bitfleet.aggregator.models.classes.growing import GrowingList
-from bitfleet.aggregator.models.classes.naming import _hides_classes
-from bitfleet.aggregator.models.features import feature_shape
+from bitfleet.aggregator.models.version_files import feature_shape
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.versions.freshness import Freshness, Inputs, Present, assess
 from bitfleet.aggregator.scheduler import ladder
@@ -136,7 +136,7 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
     if device and has_no_labels(session, session.get_one(Device, device)):
         return  # they were deleted while the sums were on their way
     is_outdated = not {each.label for each in header.rows}.isdisjoint(classes.ignored(session))
-    is_outdated |= _hides_classes(session, names)
+    is_outdated |= hides_classes(session, names)
     upload = SumsUpload.split(data)
     row = DeviceSums(
         job=context.name,

@@ -11,8 +11,8 @@ import numpy as np
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from bitfleet.aggregator.models import backbone, base_models, classes, versions
+from bitfleet.aggregator.models.backbone import trainable
 from bitfleet.aggregator.models.base_models import BaseModel
-from bitfleet.aggregator.models.trainable import trainable
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.runs import Kind, Run, Schedule

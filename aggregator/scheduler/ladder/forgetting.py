@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.models import backbone, classes, forgotten, scores, stored_accuracy, versions
+from bitfleet.aggregator.models import backbone, classes, forgotten, scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, stages
@@ -30,7 +30,7 @@ from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, Model, Ro
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
 
 # --- fine-tuned backbones outlast their withdrawn model by a day: pictures are often deleted and copied in again ---
-# No device is offered one meanwhile. If the pictures return, `aggregator.rounds.restoring` makes each a candidate of
+# No device is offered one meanwhile. If the pictures return, `aggregator.rounds.rollback` makes each a candidate of
 # its rung. Otherwise `aggregator.health.maintenance.erasing` removes them.
 
 KEPT_S: Final = 86_400.0
@@ -144,7 +144,7 @@ def _solve_again(session: JobSession, fleet: FleetContext, jobs: Collection[str]
 
 def _leave_out(session: JobSession, device: str) -> None:
     """Delete a device's scores, and stop counting its pictures as missing."""
-    stored_accuracy.forget_device(session, device)
+    scores.forget_references(session, device)
     for row in (*versions.released(session).values(), *versions.candidates(session)):
         scores.remove_devices(session, row, [device])
         if device in row.missing:

@@ -14,7 +14,7 @@ import numpy as np
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes, versions
-from bitfleet.aggregator.models.features import feature_shape
+from bitfleet.aggregator.models.version_files import feature_shape
 from bitfleet.aggregator.planner.versions.coverage import MissingData, Pictures
 from bitfleet.aggregator.planner.versions.freshness import has_other_flips
 from bitfleet.aggregator.planner.versions.objections import Acceptances, Objection

@@ -10,7 +10,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import quantizing
-from bitfleet.aggregator.models.possible_rungs import integer_bits, parse_possible, rungs_at_precision
+from bitfleet.aggregator.models.export_order import integer_bits, parse_possible, rungs_at_precision
 from bitfleet.aggregator.planner import budgets, capabilities
 from bitfleet.aggregator.planner.rungs.options import memory_bytes
 from bitfleet.aggregator.storage import entries

@@ -8,9 +8,8 @@ from typing import NamedTuple
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
-from bitfleet.aggregator.models import scores, stored_accuracy, versions
-from bitfleet.aggregator.models.scores import Scores
-from bitfleet.aggregator.models.stored_accuracy import _results
+from bitfleet.aggregator.models import scores, versions
+from bitfleet.aggregator.models.scores import Scores, results_of
 from bitfleet.aggregator.models.versions import released
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.rungs.reasons import GUESSING, NEVER_TRAINED, UNMEASURED, UNTRAINED, Objection
@@ -95,7 +94,7 @@ def _leading_rung(session: JobSession, top: Model) -> str:
 
 def _measured(session: JobSession, row: Model) -> _Measured:
     comparable = scores.comparable(session, row.backbone)
-    return _Measured(row, comparable, _results(comparable, is_trained=bool(row.trained)))
+    return _Measured(row, comparable, results_of(comparable, is_trained=bool(row.trained)))
 
 
 def _rating(row: Model, results: Results) -> Rating | None:
@@ -110,14 +109,14 @@ def _shown(session: JobSession, rung: _Measured) -> Rating | None:
     rating = rung.rating
     if rating is None:
         return None
-    row = stored_accuracy.last_measured(session, rung.row)
-    record = stored_accuracy.tested(row) or stored_accuracy.validated(row)
+    row = scores.last_measured(session, rung.row)
+    record = scores.tested_accuracy(row) or scores.validated_accuracy(row)
     return replace(rating, accuracy=record.value, pictures=record.pictures) if record else rating
 
 
 def _tested(rung: _Measured) -> Rating | None:
     """A rung without scores is not in use, whatever it got on the test pictures."""
-    record = stored_accuracy.tested(rung.row)
+    record = scores.tested_accuracy(rung.row)
     return Rating(record.version, rung.row.rung, record.value, record.pictures) if record and rung.rating else None
 
 

@@ -4,7 +4,7 @@ from contextlib import suppress
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import scores, stored_accuracy, versions
+from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.models.scores import DeviceScore, Scores
 from bitfleet.aggregator.planner.runs import Run
 from bitfleet.aggregator.planner.snapshot import RungState, Version
@@ -205,7 +205,7 @@ def take_from_birth(session: JobSession, context: JobContext, device: Device) ->
                 score, model.version, info.source, info.validation_accuracy, is_unasked=True, grouping=grouping
             )
             before = model.scores.get(device.id)
-            stored_accuracy.record_scores(session, model.backbone, {device.id: measured})
+            scores.record_scores(session, model.backbone, {device.id: measured})
             context.has_new_scores |= model.scores[device.id] != before
 
 

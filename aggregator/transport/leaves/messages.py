@@ -268,7 +268,7 @@ class LeafJob:
         judged: its devices' evaluations of models (`aggregator.models.evaluation.reports`).
         stalled: whether it has lost the devices that it needs to submit a sum.
         ladder: None if the job has no ladder.
-        gains: what its devices gain from the fleet (`aggregator.models.gains.here`).
+        gains: what its devices gain from the fleet (`aggregator.models.deployed.here`).
     """
 
     devices: int

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Self
 
-from bitfleet.aggregator.jobs.downlink import next_step, offered_steps
 from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.models.base_models import next_step, offered_steps
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.protocol.model.base_model import cheapest, length
 from bitfleet.protocol.model.precision import Precision, join

@@ -13,7 +13,7 @@ from sqlalchemy import select
 
 from bitfleet.aggregator.api.round_figures import result_of
 from bitfleet.aggregator.api.round_results import RoundResult
-from bitfleet.aggregator.models.weight_prediction import Source
+from bitfleet.aggregator.models.weight_patches import Source
 from bitfleet.aggregator.planner.bits.choice import CHANNEL
 from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.rounds.adaptive_rates import air_mj

@@ -23,8 +23,7 @@ from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.planner.bits.choice import MergedRound
 from bitfleet.aggregator.planner.bits.policy import BudgetError, spreads_of_model
-from bitfleet.aggregator.rounds.merging import with_derived_profiles
-from bitfleet.aggregator.rounds.steps import announced
+from bitfleet.aggregator.rounds.merging import announced_steps, with_derived_profiles
 from bitfleet.export.errors import ExportError
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.recipe import Recipe
@@ -87,7 +86,7 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
     return replace(
         state,
         model=model,
-        steps=announced(state.model, model) if Recipe.parse(job.recipe).takes_steps else (),
+        steps=announced_steps(state.model, model) if Recipe.parse(job.recipe).takes_steps else (),
         residuals={**state.residuals, **{report.device: number for report in reports if report.has_residual}},
         loss=(*state.loss, loss),
         up_bytes=(*state.up_bytes, sum(sent_bytes.values())),

@@ -8,7 +8,7 @@ from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.devices import liveness
-from bitfleet.aggregator.rounds import absence
+from bitfleet.aggregator.rounds import closing
 from bitfleet.aggregator.rounds.activity import activity
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.transport.mqtt.presence import GRACE_S
@@ -148,12 +148,12 @@ def test_a_starved_round_asks_a_device_as_soon_as_it_is_back(open_fleet: Opener)
     wait(fleet, GRACE_S)
     assert doing(fleet).endswith("is waiting for another device to become ready, and will retry in 10 min.")
     with fleet.context.store.reading() as session:
-        assert absence.is_stalled(session, fleet.context, 0)
+        assert closing.is_stalled(session, fleet.context, 0)
     a.connect()
     fleet.run()
     assert (fleet.state(), a.offer().task) == ("collecting", first.task)
     with fleet.context.store.reading() as session:
-        assert not absence.is_stalled(session, fleet.context, 1)
+        assert not closing.is_stalled(session, fleet.context, 1)
 
 
 @pytest.mark.parametrize(("min_devices", "state"), [(1, "announced"), (2, "starved")])

@@ -6,7 +6,7 @@ import pytest
 from compatibility.golden import RECIPES
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
-from bitfleet.aggregator.jobs.downlink import first
+from bitfleet.aggregator.models.base_models import first_recipe
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.storage.tables import BaseStep
 from bitfleet.protocol.codec.payload import Content, decode
@@ -166,5 +166,5 @@ def test_a_downlink_is_printed_as_it_was_parsed(text: str) -> None:
 
 @pytest.mark.parametrize("text", RECIPES)
 def test_there_is_a_first_step_before_steps_of_any_recipe(text: str) -> None:
-    recipe = first(Recipe.parse(text))
+    recipe = first_recipe(Recipe.parse(text))
     assert Recipe.parse(str(recipe)) == recipe

@@ -11,7 +11,7 @@ from support.fleets.solved_fleet import SOLVED, has, joined, problems, ready, ro
 
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.models import classes, stored_accuracy, test_features
+from bitfleet.aggregator.models import classes, scores, test_pictures
 from bitfleet.aggregator.storage.tables import Export, Model
 from bitfleet.export import ort
 from bitfleet.export.writer import LOGITS
@@ -33,14 +33,14 @@ def _nothing_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
 def computed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The size of each batch of test pictures whose features were computed."""
     sizes = list[int]()
-    compute = test_features.compute_features
+    compute = test_pictures.compute_features
 
     def counting(*arguments) -> Iterator[np.ndarray]:
         for features_BI in compute(*arguments):
             sizes.append(len(features_BI))
             yield features_BI
 
-    monkeypatch.setattr(test_features, "compute_features", counting)
+    monkeypatch.setattr(test_pictures, "compute_features", counting)
     return sizes
 
 
@@ -69,7 +69,7 @@ def answers(fleet: Fleet) -> np.ndarray:
 def assert_accuracy(fleet: Fleet, labels: list[int | None]) -> None:
     """The newest version has the accuracy of its file, if the three folders have these labels."""
     labels_N = np.repeat([-1 if label is None else label for label in labels], 30)
-    tested = stored_accuracy.tested(fleet.rows(Model)[-1])
+    tested = scores.tested_accuracy(fleet.rows(Model)[-1])
     assert tested.pictures == (labels_N >= 0).sum()
     assert tested.value == pytest.approx((answers(fleet) == labels_N).sum() / tested.pictures)
 
@@ -81,13 +81,13 @@ def test_features_are_computed_once_also_across_a_restart(fleet: Fleet, computed
     add_label(fleet)
     assert_accuracy(fleet, [0, 1, 2])
     assert sum(computed) == 90
-    features_NI, labels_N = test_features.features_for_version(fleet.context, fleet.rows(Model)[-1])
+    features_NI, labels_N = test_pictures.features_for_version(fleet.context, fleet.rows(Model)[-1])
     assert (features_NI.shape, np.bincount(labels_N).tolist()) == ((90, 32), [30, 30, 30])
 
 
 @pytest.mark.scenario
 def test_damaged_features_are_computed_again(fleet: Fleet, computed: list[int]) -> None:
-    (file,) = (fleet.folder / test_features.FOLDER).glob("*/*")
+    (file,) = (fleet.folder / test_pictures.FOLDER).glob("*/*")
     data = bytearray(file.read_bytes())
     data[-1000] ^= 1
     file.write_bytes(data)
@@ -102,7 +102,7 @@ def test_only_new_pictures_are_computed(fleet: Fleet, computed: list[int]) -> No
     more_NCHW = np.concatenate([PICTURES_NCHW, 255 - PICTURES_NCHW[:5]])
     fleet.context.hold_out = HoldOut(more_NCHW, None, np.append(NAMES_N, ["bee"] * 5))
     add_label(fleet)
-    assert (sum(computed), stored_accuracy.tested(fleet.rows(Model)[-1]).pictures) == (95, 95)
+    assert (sum(computed), scores.tested_accuracy(fleet.rows(Model)[-1]).pictures) == (95, 95)
 
 
 @pytest.mark.scenario
@@ -143,9 +143,9 @@ def test_figures_on_other_pictures_are_not_compared(open_fleet: Opener) -> None:
 def test_messages_are_handled_while_features_are_computed(fleet: Fleet, monkeypatch) -> None:
     may_go_on = threading.Event()
     woken = threading.Semaphore(0)
-    compute = test_features.compute_features
+    compute = test_pictures.compute_features
     monkeypatch.setattr(
-        test_features, "compute_features", lambda *given: may_go_on.wait(PATIENCE_S) and compute(*given)
+        test_pictures, "compute_features", lambda *given: may_go_on.wait(PATIENCE_S) and compute(*given)
     )
     fleet.context.hold_out = replace(HOLD_OUT, pictures_NCHW=255 - PICTURES_NCHW)
     has(fleet.devices["a"], ant=range(21), bee=range(20))

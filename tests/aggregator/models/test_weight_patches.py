@@ -13,8 +13,8 @@ from support.fleets.api_contexts import api_context_of, served
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.models.trainable import trainable
-from bitfleet.aggregator.models.weight_prediction import Source
+from bitfleet.aggregator.models.backbone import trainable
+from bitfleet.aggregator.models.weight_patches import Source
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.fine_tuning import FIRST_STEP_RECIPE

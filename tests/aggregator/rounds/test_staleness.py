@@ -6,7 +6,7 @@ import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.rounds.paths.direct import late_weight
+from bitfleet.aggregator.rounds.paths import late_weight
 from bitfleet.aggregator.storage.tables import Update
 from bitfleet.protocol.wire.messages import Offer, Receipt
 

@@ -7,7 +7,7 @@ import pytest
 from support.fleets.fleet import JOB, SHALLOW, Fleet, Opener, refused
 
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.rounds.steps import REACH, announced
+from bitfleet.aggregator.rounds.merging import STOSIGN_REACH, announced_steps
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode, read
 from bitfleet.protocol.errors import LocalProtocolError
 from bitfleet.protocol.model.architecture import Role
@@ -20,10 +20,12 @@ WEIGHTS = [spec.name for spec in SHALLOW.tensors(JOB.precisions[0]) if spec.role
 def test_a_step_is_four_times_the_last_move_and_absent_if_nothing_moved() -> None:
     before = GlobalModel.fresh(SHALLOW.spec, 0)
     moved = {name: values + np.float32(0.5) for name, values in before.shared.items()}
-    assert announced(before, replace(before, shared=moved)) == pytest.approx([0.5 * REACH] * len(WEIGHTS), rel=1e-5)
-    assert announced(before, before) == ()
+    assert announced_steps(before, replace(before, shared=moved)) == pytest.approx(
+        [0.5 * STOSIGN_REACH] * len(WEIGHTS), rel=1e-5
+    )
+    assert announced_steps(before, before) == ()
     stuck = moved | {WEIGHTS[2]: before.shared[WEIGHTS[2]]}
-    assert announced(before, replace(before, shared=stuck)) == ()
+    assert announced_steps(before, replace(before, shared=stuck)) == ()
 
 
 def upload(fleet: Fleet, offer: Offer, steps: tuple[float, ...]) -> bytes:

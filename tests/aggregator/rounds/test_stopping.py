@@ -10,7 +10,7 @@ from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.health.problem import Kind
 from bitfleet.aggregator.planner.next_work import MOST_FAILURES
 from bitfleet.aggregator.planner.waits import Ending, Why
-from bitfleet.aggregator.rounds.stopping import CHECK_EVERY_S
+from bitfleet.aggregator.rounds.schedulers import CHECK_EVERY_S
 from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.tables import MAIN, Round, Update
 from bitfleet.protocol.costs.budget import DAY_S, MAINS_J_PER_DAY

@@ -5,7 +5,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from bitfleet.aggregator.api import device_changes
-from bitfleet.aggregator.models import card_facts
+from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.planner.trainers.team import LeftOut
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_tasks
@@ -105,7 +105,7 @@ def test_the_card_counts_a_device_that_slept_through_the_training(open_fleet: Op
     ladder.rest()
     row = ladder.released()
     with ladder.fleet.context.store.reading() as session:
-        facts = card_facts.of_version(session, row, "W8A8")
+        facts = evaluation.card_facts(session, row, "W8A8")
     model = ladder.fleet.shared.blobs.get(ladder.models["m"][-1].digest.hex())
     assert "fine-tuned without the pictures of 1 of the devices that use it" in card(model, facts)
 
@@ -118,4 +118,4 @@ def test_a_device_with_all_the_pictures_trains_the_rung_of_another(open_fleet: O
     assert merged_into(ladder, "W4A4") == {"a"}
     row = ladder.released("W4A4")
     with ladder.fleet.context.store.reading() as session:
-        assert FLEET_UNTRAINED_SITES not in card_facts.of_version(session, row, "W4A4")
+        assert FLEET_UNTRAINED_SITES not in evaluation.card_facts(session, row, "W4A4")

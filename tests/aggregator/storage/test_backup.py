@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from bitfleet.aggregator.models import test_features
+from bitfleet.aggregator.models import test_pictures
 from bitfleet.aggregator.storage import secret_files
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.backup_contents import BackupError
@@ -178,7 +178,7 @@ def test_a_backup_keeps_a_file_that_is_not_of_its_fleet(archive: Path, trained: 
 def test_a_backup_holds_no_pictures_and_no_features(trained: Fleet, tmp_path: Path) -> None:
     needed = ["agent/device.key", "agent/models/slots.json", f"agent/{WORK_FOLDER}/{TRAINED_FOLDS_FILE}"]
     private = [
-        f"{test_features.FOLDER}/main/features.npz",
+        f"{test_pictures.FOLDER}/main/features.npz",
         f"agent/{WORK_FOLDER}/pictures.npz",
         f"agent/{CAMERA_PICTURES}/cat/1.jpg",
         "agent/outbox/update",

@@ -10,8 +10,8 @@ import pytest
 import urllib3
 from support.commands.edge_support import LowJitter, reply, serving
 
-from bitfleet.aggregator.jobs.downlink import next_step
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models.base_models import next_step
 from bitfleet.edge.connection.downloads import BaseModels, Broadcasts, Downloads
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.precision import Precision

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bitfleet.aggregator.jobs.downlink import next_step
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models.base_models import next_step
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.errors import Malformed, RemoteProtocolError

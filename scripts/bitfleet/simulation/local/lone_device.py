@@ -7,7 +7,6 @@ from typing import Final
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.models import classes, evaluation, versions
-from bitfleet.aggregator.models.classes import fold_orders
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder import requests, status
 from bitfleet.aggregator.scheduler.ladder.activity import RungActivity, of_rungs
@@ -56,7 +55,7 @@ class LoneDevice:
         )
         fleet.join(self.name, birth)
         with fleet.context.store.reading() as session:
-            fold_order.offer(folder, fold_orders.order_of(self.name, fold_orders.listed(session)))
+            fold_order.offer(folder, classes.fold_order_of(self.name, classes.with_fold_orders(session)))
 
     def _download(self, digest: str) -> Path:
         (path := self._site.folder / digest).write_bytes(self._fleet.blobs.get(digest))

@@ -88,7 +88,7 @@ def test_a_masked_fleet_moves_to_another_network(fleet: Fleet) -> None:
     masked_round(fleet)
     other = "cnn4:width=0.25,input=1x16x16,classes=12"
     fleet.context.job = fleet.jobs[MAIN] = replace(fleet.job, architecture=other)
-    new_features.begin_move(fleet.context, GlobalModel.fresh(other, 0), "the fleet moves")
+    new_features._begin_move(fleet.context, GlobalModel.fresh(other, 0), "the fleet moves")
     fleet.run_and_quantize()
     masked_round(fleet)
     assert fleet.context.job.architecture == other

@@ -11,7 +11,7 @@ from support.fleets.ladder_fleet import LADDER, Ladder
 from bitfleet.aggregator.jobs import shared_job
 from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models.trainable import trainable
+from bitfleet.aggregator.models.backbone import trainable
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.scheduler.ladder import fine_tuning
 from bitfleet.aggregator.storage.tables import Model, Round

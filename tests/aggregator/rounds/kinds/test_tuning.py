@@ -9,7 +9,7 @@ from support.fleets.solved_fleet import joined, problems
 from bitfleet.aggregator.api import device_changes, fleet_commands, queries
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.health.maintenance import retention
-from bitfleet.aggregator.models.trainable import trainable
+from bitfleet.aggregator.models.backbone import trainable
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement
 from bitfleet.aggregator.planner.waits import Ending, Why

@@ -16,7 +16,7 @@ from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.health.maintenance import repair
-from bitfleet.aggregator.models import stored_accuracy, test_features
+from bitfleet.aggregator.models import scores, test_pictures
 from bitfleet.aggregator.scheduler.ladder import label_check
 from bitfleet.aggregator.storage.tables import Audit, DeviceSums, Model
 from bitfleet.protocol.classifier import feature_sums
@@ -300,7 +300,7 @@ def test_test_pictures_decide_between_two_devices_that_begin_together(open_fleet
     labels_N = np.arange(80) % 2
     pictures_NCHW = np.random.default_rng(0).integers(0, 60, (80, 1, 8, 8)) + 190 * labels_N[:, None, None, None]
     fleet = ready(open_fleet(replace(SOLVED, gate_points=10.0), hold_out=HoldOut(pictures_NCHW.astype("u1"), labels_N)))
-    codes_NI, _ = test_features.features_for_version(fleet.context, fleet.rows(Model)[-1])
+    codes_NI, _ = test_pictures.features_for_version(fleet.context, fleet.rows(Model)[-1])
     for name, count, own_N in (("right", 20, labels_N), ("wrong", 80, 1 - labels_N)):
         device = joined(fleet, name, ant=range(count // 2), bee=range(count // 2))
         sums = FeatureSums.of(codes_NI[:count], own_N[:count], np.arange(count) % FOLDS)
@@ -310,10 +310,10 @@ def test_test_pictures_decide_between_two_devices_that_begin_together(open_fleet
     assert summaries(fleet) == [
         "The labels of wrong are held back: they lower the accuracy on the test pictures of 'ant' and 'bee'"
     ]
-    assert stored_accuracy.tested(fleet.rows(Model)[-1]).value == 1
+    assert scores.tested_accuracy(fleet.rows(Model)[-1]).value == 1
     accept_labels(fleet.context, "wrong")
     round_of(fleet)
-    assert stored_accuracy.tested(fleet.rows(Model)[-1]).value < 0.5
+    assert scores.tested_accuracy(fleet.rows(Model)[-1]).value < 0.5
 
 
 def test_a_masked_fleet_says_that_it_cannot_compare_labels(open_fleet):

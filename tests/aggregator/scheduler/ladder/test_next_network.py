@@ -24,7 +24,7 @@ OTHER = "cnn4:width=0.25,input=1x16x16,classes=12"
 
 def begin_move(fleet: Fleet) -> None:
     fleet.context.job = fleet.jobs[MAIN] = replace(fleet.job, architecture=OTHER, precisions=(TOP,))
-    new_features.begin_move(fleet.context, GlobalModel.fresh(OTHER, 0), "the fleet moves")
+    new_features._begin_move(fleet.context, GlobalModel.fresh(OTHER, 0), "the fleet moves")
     fleet.restart()
 
 

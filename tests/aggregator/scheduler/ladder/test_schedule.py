@@ -9,7 +9,7 @@ from bitfleet.aggregator.api import device_changes, fleet_commands, progress
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.waits import Ending, Why
-from bitfleet.aggregator.rounds.summary import summary
+from bitfleet.aggregator.rounds.moves import summary
 from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.tables import Round
 

@@ -88,8 +88,10 @@ def test_mains_power_keeps_a_fine_tuned_rung_that_wins_on_the_same_pictures(open
     ladder.rest()
     with ladder.fleet.context.store.transaction() as session:
         top, lower = (released(session)[name] for name in ("W8A8", "W4A4"))
-        scores.record(session, top.backbone, {"a": DeviceScore(Score(100, 64, 25, 20.0), top.version, "", 0.48)})
-        scores.record(session, lower.backbone, {"a": DeviceScore(Score(25, 15, 25, 28.0), lower.version, "", 0.6)})
+        scores._store_scores(session, top.backbone, {"a": DeviceScore(Score(100, 64, 25, 20.0), top.version, "", 0.48)})
+        scores._store_scores(
+            session, lower.backbone, {"a": DeviceScore(Score(25, 15, 25, 28.0), lower.version, "", 0.6)}
+        )
         lower.trained = 4
     ladder.budget("a", MAINS_J_PER_DAY)
     assert ladder.fleet.device("a").precision == "W4A4"

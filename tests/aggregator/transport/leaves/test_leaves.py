@@ -33,8 +33,7 @@ from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.serialization import to_bytes
 from bitfleet.aggregator.models import classes, deployed, forgotten, scores
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.rounds import leaf, stopping
-from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.rounds import leaf, leaves, schedulers
 from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.training_history import recent
@@ -260,7 +259,7 @@ def test_leaves_share_the_devices_that_measure_a_version(tree, monkeypatch):
 
 
 def test_the_root_waits_for_a_leafs_energy_and_stops_its_training_at_the_fleets_limit(tree, monkeypatch):
-    monkeypatch.setattr(stopping, "CHECK_EVERY_S", 0.0)
+    monkeypatch.setattr(schedulers, "CHECK_EVERY_S", 0.0)
     grown = tree("north", rounds=0, job=replace(LADDER, precisions=LADDER.precisions[:1], fleet_j_per_day=1000.0))
     root, north = grown.fleets.values()
     ladder = Ladder(north, {"W8A8": (80, 90)})

@@ -1,12 +1,9 @@
-"""Go back to an older version. This is recorded as a new round, and aborts the one that is running.
-
-A solved classifier always follows today's pictures and names, so only its backbone is restored. It becomes a candidate;
-devices get it as soon as it is solved again.
-"""
+"""Give up a round, or a version that has been released."""
 
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.background import Lane
@@ -15,23 +12,69 @@ from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.jobs.pretrained.layout import has_layout
 from bitfleet.aggregator.merge.global_model import ModelError
-from bitfleet.aggregator.models import backbone, exports, forgotten, ratings, release, scores, versions
+from bitfleet.aggregator.models import backbone, exports, forgotten, ratings, scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.rounds.failing import abort
-from bitfleet.aggregator.rounds.moves import newest
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.rounds.moves import FAILED, changed, move, newest, summary
 from bitfleet.aggregator.scheduler import decisions, inherited, ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, forgetting, requests, stages
 from bitfleet.aggregator.scheduler.ladder.candidates import export_backbone
-from bitfleet.aggregator.scheduler.tasks import announce_state, committed
+from bitfleet.aggregator.scheduler.tasks import announce_state, committed, has_ended, mark_missed
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from bitfleet.aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState, Task
 from bitfleet.aggregator.transport.leaves.messages import ModelFile
 from bitfleet.export.errors import ExportError
 
+# --- ending a round without a model, and the pause before the next one ---
+
 log = logging.getLogger("bitfleet.aggregator")
+
+
+def abort(context: JobContext, note: str, ending: Ending = Ending.FAILED) -> None:
+    """Abort the current round; the model stays as it is.
+
+    Raises:
+        IllegalMove: the round is already committed or aborted, or there is none.
+    """
+    fail(context, RoundState.ABORTED, note, ending)
+
+
+def fail(context: JobContext, to: RoundState, note: str, ending: Ending, harm: dict[str, Any] | None = None) -> None:
+    """End the current round without a model. `harm` is the fall in accuracy that the gate prevented."""
+    with move(context, to) as (session, current):
+        kind = kinds.of_round(current)
+        now = context.fleet.clock()
+        current.note = note[:400]
+        current.closed_at = now
+        current.harm = harm or current.harm
+        current.ending = ending
+        current.deadline_at = now + kind.pause_s(context.job, was_harmful=bool(harm))
+        if not (kind.keeps_sums or kind.outlasts):
+            mark_missed(session, Task.round == current.number)
+    log.info("round %d has ended: %s", current.number, summary(current, context.job.rung_name))
+
+
+def resting_until(context: JobContext, last: Round | None) -> float:
+    """Return the wall-clock time at which the pause after a failed round ends, or 0 if there is none."""
+    if last is None or last.state not in FAILED or has_ended(context.job, last):
+        return 0.0
+    return last.deadline_at if last.deadline_at > context.fleet.clock() else 0.0
+
+
+def end_rest(context: JobContext) -> None:
+    """End the pause after a failed round."""
+    last = newest(context)
+    if last is not None and resting_until(context, last):
+        with changed(context, last) as (_, rested):
+            rested.deadline_at = context.fleet.clock()
+
+
+# --- going back to an older version, which is recorded as a new round and aborts the running one ---
+# A solved classifier always follows today's pictures and names, so only its backbone is restored. It becomes a
+# candidate; devices get it as soon as it is solved again.
 
 
 def aborted_for(version: int) -> str:
@@ -84,14 +127,14 @@ def reset(context: JobContext, rung: str | None = None) -> list[str]:
         return forgetting.reset(session, context.fleet, name)
 
 
-def _begin_withdrawal(context: JobContext) -> None:
+def begin_withdrawal(context: JobContext) -> None:
     """Before a round ends without classes, note that the next version withdraws the model, and keep its backbones."""
     number = _next_number(context)
     with context.store.transaction() as session:
         forgetting.keep_backbones(session, number, context.fleet.clock())
 
 
-def _resume_withdrawal(context: JobContext, last: Round) -> bool:
+def resume_withdrawal(context: JobContext, last: Round) -> bool:
     """Withdraw the model if a crash or an error has prevented that after the `last` round. Return whether it had."""
     if last.ending != Ending.TOO_FEW_CLASSES:
         return False
@@ -167,7 +210,9 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
                 stored_models.delete_other_scores(session, ())
             choices = decisions.choose_all(session, context.job, (), over=False)
             decisions.apply(choices)
-        exports.offer_to_members(session, context, release.of(context.job).to_run(session, row.number, old.precisions))
+        exports.offer_to_members(
+            session, context, versions.release_rule(context.job).to_run(session, row.number, old.precisions)
+        )
         if old.is_top:
             ratings.set_baseline(session, row.number)
         announce_state(session, context, row, row.number)

@@ -1,11 +1,12 @@
-"""Updates that devices have sent to this aggregator, without masks."""
+"""The ways in which updates reach a round's `Sum`: directly, under masks (`masked`), or through `leaves`."""
 
 from math import sqrt
 
 from sqlalchemy import ColumnElement, select
 
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.rounds import kinds, leaves, masked
+from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.scheduler.ladder import flipping
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.scheduler.view import Part
@@ -13,8 +14,10 @@ from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, Update
 
+# --- updates that devices have sent to this aggregator, without masks ---
 
-def parts(session: JobSession, current: Round) -> list[Part]:
+
+def _direct_parts(session: JobSession, current: Round) -> list[Part]:
     """List what a closed round adds up, except for devices that were quarantined since."""
     if kinds.of_round(current).keeps_sums:
         backbone = session.get_one(Model, current.base_version).backbone
@@ -68,3 +71,14 @@ def may_wait(job: Job, current: Round) -> ColumnElement[bool]:
     """Like `can_merge`, but including updates from quarantined devices."""
     is_own = Update.round == current.number
     return Update.accepted & Update.merged.is_(None) & (is_own | kinds.of_round(current).late(job, current))
+
+
+def collect(total: Sum) -> None:
+    """Fill a sum with everything that its round has collected. Raises the errors of `Sum`."""
+    if total.current.masks:
+        masked.add_to(total)
+        return
+    with total.context.store.reading() as session:
+        parts = [*_direct_parts(session, total.current), *leaves.parts(session, total.current)]
+    for part in parts:
+        (total.merge if part.leaf else total.add)(part)

@@ -21,9 +21,9 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.privacy.accountant import values_of
 from bitfleet.aggregator.rounds import kinds
-from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import move
+from bitfleet.aggregator.rounds.rollback import abort
 from bitfleet.aggregator.scheduler import quarantine
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.storage import outbox
