@@ -12,6 +12,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models import evaluation, export_set, forgotten, quantizing, versions
 from bitfleet.aggregator.models.export_order import BoardCost, Order, Reading
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -21,7 +22,6 @@ from bitfleet.aggregator.planner.waits import LEAF, Wait, Why, some_of
 from bitfleet.aggregator.rounds import eligibility, schedulers
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import activity, fine_tuning, requests, status, wanted_sums
-from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
 from bitfleet.aggregator.scheduler.tasks import failed_in_a_row, newest_round
 from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums

@@ -9,9 +9,9 @@ from bitfleet.aggregator.api.models import EvaluationView
 from bitfleet.aggregator.api.progress import Progress
 from bitfleet.aggregator.api.rounds import EnergyTotal
 from bitfleet.aggregator.api.running import RunningModel
-from bitfleet.aggregator.health import Headline, Problem
-from bitfleet.aggregator.models.deployed import Deployed
-from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
+from bitfleet.aggregator.health import Problem
+from bitfleet.aggregator.model_states import Deployed, RungActivity
+from bitfleet.aggregator.problems import Headline
 from bitfleet.protocol.networks import PRETRAINED
 
 

@@ -16,13 +16,13 @@ from bitfleet.aggregator.api.routing import MISSING, reading_router, writing_rou
 from bitfleet.aggregator.api.words import rung_namer
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models import evaluation, exports, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative
 from bitfleet.aggregator.planner.rungs.reasons import Blocked
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.scheduler.ladder import activity, flipping, requests, status
-from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model

@@ -28,9 +28,10 @@ from bitfleet.aggregator.api.routing import (
 )
 from bitfleet.aggregator.api.rung_spelling import rung_namer_at
 from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.model_states import TrainingView
 from bitfleet.aggregator.rounds import ACCEPTING
 from bitfleet.aggregator.rounds.moves import summary
-from bitfleet.aggregator.scheduler.ladder.training_history import TrainingView, recent
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Energy, LeafSum, PrunedUpdates, Round, Task, Update

@@ -6,8 +6,8 @@ from pydantic import BaseModel, Field
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import deployed, evaluation, exports
-from bitfleet.aggregator.models.deployed import Deployed
 from bitfleet.aggregator.models.evaluation import fine_tuned_without
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.storage.job_state import stored_models

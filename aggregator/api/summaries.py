@@ -21,8 +21,8 @@ from bitfleet.aggregator.health import Problem, headline, labels
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.privacy import accountant
+from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import deployed, evaluation, versions
-from bitfleet.aggregator.models.deployed import Deployed
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.rounds.activity import activity
 from bitfleet.aggregator.scheduler.ladder.activity import of_rungs

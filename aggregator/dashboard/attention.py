@@ -12,11 +12,12 @@ from bitfleet.aggregator.dashboard import dialogs
 from bitfleet.aggregator.dashboard.forms import Field, Question, Values, offer
 from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.parts import box, card, link, say, when
-from bitfleet.aggregator.health import Headline, Kind, Problem, Severity, accuracy
+from bitfleet.aggregator.health import Kind, Problem, Severity, accuracy
 from bitfleet.aggregator.health.accuracy import Incident, describe_undo
 from bitfleet.aggregator.health.problem import NAMED
 from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.problems import Headline
 from bitfleet.aggregator.roles import least
 from bitfleet.aggregator.scheduler import balance
 from bitfleet.aggregator.storage.store import JobSession

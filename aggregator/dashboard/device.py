@@ -55,9 +55,9 @@ from bitfleet.aggregator.models import forgotten
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.planner.rungs.measurements import described
 from bitfleet.aggregator.planner.rungs.savings import credited
-from bitfleet.aggregator.planner.trainers.eligibility import ENERGY, Exclusion
+from bitfleet.aggregator.planner.trainers.eligibility import ENERGY
+from bitfleet.aggregator.problems import Cause, Exclusion
 from bitfleet.aggregator.scheduler import energy_ledger
-from bitfleet.aggregator.scheduler.quarantine import Cause
 from bitfleet.aggregator.storage.history import DAY_S
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Round, Update

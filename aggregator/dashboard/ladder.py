@@ -10,8 +10,8 @@ from bitfleet.aggregator.api.words import is_unused, unused_rungs
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.dashboard import charts, words
 from bitfleet.aggregator.dashboard.parts import Column, box, card, choice, disclosure, download, link, say, small, table
+from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import forgotten
-from bitfleet.aggregator.models.deployed import Deployed
 from bitfleet.aggregator.models.versions import released
 from bitfleet.aggregator.planner.rungs.reasons import Blocked
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy

@@ -7,7 +7,7 @@ from typing import Final
 from bitfleet.aggregator.api.round_words import training_costs, training_results, training_state, training_title
 from bitfleet.aggregator.dashboard import charts
 from bitfleet.aggregator.dashboard.parts import badge, box, card, disclosure, facts, tabs, when
-from bitfleet.aggregator.scheduler.ladder.training_history import TrainingState, TrainingView
+from bitfleet.aggregator.model_states import TrainingState, TrainingView
 from bitfleet.protocol.model.rung_names import RungNamer
 
 _BADGES: Final = {

@@ -4,19 +4,17 @@ import logging
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import Annotated, Any, Final
-
-from pydantic import Field
+from dataclasses import replace
+from typing import Any, Final
 
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.health import accuracy, breakdowns, differences, labels, overspending
 from bitfleet.aggregator.health.finding import find, of_job, urgency, verdict
 from bitfleet.aggregator.health.maintenance.repair import Scrubber
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.reading import read
+from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import deployed
-from bitfleet.aggregator.models.deployed import Deployed
+from bitfleet.aggregator.problems import Headline, Kind, Problem, Severity
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.common.number_formats import plural
 from bitfleet.common.threads import running_thread
@@ -81,15 +79,6 @@ def _of_leaf(leaf: str, reported: Mapping[str, Any]) -> Problem:
     kind = Kind(reported["kind"]) if reported["kind"] in set(Kind) else Kind.ERROR
     severity = Severity(reported["severity"])
     return from_stored(Problem, reported, kind=kind, severity=severity, devices=tuple(reported["devices"]), leaf=leaf)
-
-
-@dataclass(frozen=True, slots=True)
-class Headline:
-    """The most urgent problem or, if all is well, the models that the devices run."""
-
-    text: str
-    severity: Annotated[Severity | None, Field(description="of the problem; null if nothing is wrong")] = None
-    since: Annotated[float, Field(description="when the problem began, or since when all is well; 0 if unknown")] = 0.0
 
 
 def headline(

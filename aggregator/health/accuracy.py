@@ -8,9 +8,10 @@ from sqlalchemy import ColumnElement, func, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, job_option, subject
+from bitfleet.aggregator.health.problem import NAMED, job_option, subject
 from bitfleet.aggregator.models import classes, exports, forgotten, ratings, versions
 from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop
+from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.storage import audit, columns
 from bitfleet.aggregator.storage.store import JobSession

@@ -8,12 +8,13 @@ from sqlalchemy import select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.maintenance.retention import describe_loss, describe_remedy
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity, subject
+from bitfleet.aggregator.health.problem import subject
 from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
 from bitfleet.aggregator.models import classes, quantizing, versions
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import LEAF, some_of
+from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.scheduler import ladder, tasks
 from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.entries import PendingChange

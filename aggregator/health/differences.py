@@ -14,12 +14,13 @@ from sqlalchemy import select, tuple_
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity, job_option, subject
+from bitfleet.aggregator.health.problem import job_option, subject
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.trainers.eligibility import AT_WORK, ENERGY
 from bitfleet.aggregator.planner.versions.freshness import Change
 from bitfleet.aggregator.planner.waits import Why
+from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.rounds import eligibility, schedulers
 from bitfleet.aggregator.scheduler import ladder, tasks
 from bitfleet.aggregator.scheduler.ladder import status, wanted_sums

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from bitfleet.aggregator.planner.trainers.eligibility import Exclusion
 from bitfleet.aggregator.planner.waits import Wait
+from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.storage.tables import FINISHED
 from bitfleet.protocol.model.rung_names import RungNamer
 from bitfleet.protocol.wire.messages import Fault, Status

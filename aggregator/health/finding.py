@@ -13,15 +13,13 @@ from bitfleet.aggregator.health.problem import (
     LIMIT_REMEDIES,
     MISSED_WAKE,
     WORDINGS,
-    Kind,
-    Problem,
-    Severity,
     subject,
 )
 from bitfleet.aggregator.members.rollout import version_order
 from bitfleet.aggregator.models.classes.growing import COMMAND
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Why
+from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.rounds.moves import ACCEPTING
 from bitfleet.aggregator.storage.tables import MAIN, RoundState
 from bitfleet.common.number_formats import plural, span

@@ -11,12 +11,13 @@ from sqlalchemy import select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.facts import FleetFacts
-from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, job_option, subject
+from bitfleet.aggregator.health.problem import NAMED, job_option, subject
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.models.classes.growing import COMMAND, GrowingList
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.versions.objections import Objection
 from bitfleet.aggregator.planner.waits import LEAF, some_of
+from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.scheduler.ladder import collected_sums, label_check
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.history import DAY_S

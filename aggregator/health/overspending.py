@@ -9,10 +9,11 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity, subject
+from bitfleet.aggregator.health.problem import subject
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING
+from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.scheduler import balance, energy_ledger
 from bitfleet.aggregator.scheduler.balance import Reading
 from bitfleet.aggregator.storage import columns

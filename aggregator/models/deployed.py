@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final
 
 from sqlalchemy import func, select
@@ -10,6 +10,7 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import evaluation, versions
 from bitfleet.aggregator.models.evaluation import is_trusted
 from bitfleet.aggregator.planner.records import read_stage
@@ -25,20 +26,6 @@ from bitfleet.protocol.stored import from_stored
 
 LISTED: Final = 3
 """The maximum number of accuracies listed in a sentence."""
-
-
-@dataclass(frozen=True, slots=True)
-class Deployed:
-    """A model file and how many devices run it. Accuracy ranges from 0 to 1, and is null if not evaluated.
-
-    In a pretrained fleet, `claim` is the accuracy in words, with its range and basis.
-    """
-
-    version: int
-    precision: str
-    devices: int
-    accuracy: float | None
-    claim: str = ""
 
 
 def here(session: JobSession) -> list[Deployed]:

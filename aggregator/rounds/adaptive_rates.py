@@ -15,13 +15,13 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.planner.bits.choice import CHANNEL, MergedRound, NextRound, choose_rates
 from bitfleet.aggregator.planner.bits.policy import Rates, Spreads, from_plain, side_bytes, spreads_of_model, to_plain
 from bitfleet.aggregator.planner.bits.rates import FIXED, policy
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.scheduler.ladder import fine_tuning, stages
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of, terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, Update

@@ -4,13 +4,13 @@ from collections.abc import Callable, Collection
 from contextlib import nullcontext
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import exports, ratings, scores, versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.rounds.moves import move, releasing
 from bitfleet.aggregator.scheduler import decisions, ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, requests, stages, status, wanted_sums
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.view import Rejection
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession

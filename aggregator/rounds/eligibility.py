@@ -19,13 +19,8 @@ from bitfleet.aggregator.planner.inputs import DeviceState
 from bitfleet.aggregator.planner.rungs.choice import why_no_precision
 from bitfleet.aggregator.planner.rungs.reasons import NoPrecision
 from bitfleet.aggregator.planner.trainers.cost import Account
-from bitfleet.aggregator.planner.trainers.eligibility import (
-    ROUTINE,
-    Exclusion,
-    Exclusions,
-    exclusions,
-    may_take_part,
-)
+from bitfleet.aggregator.planner.trainers.eligibility import ROUTINE, Exclusions, exclusions, may_take_part
+from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.scheduler import balance, snapshot, tasks

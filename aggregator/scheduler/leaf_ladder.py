@@ -3,13 +3,13 @@
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import exports, forgotten, scores, versions
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import balance, decisions, ladder, trainers
 from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, stages, status, validation, wanted_sums
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import changed_devices
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.scheduler.view import FleetView

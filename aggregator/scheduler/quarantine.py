@@ -5,13 +5,13 @@ keeps its model and stays connected; only its updates are rejected. When the tim
 strike within the window sends it back. A release by an operator clears all strikes.
 """
 
-from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy import or_, select
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge.outliers import Strikes
+from bitfleet.aggregator.problems import Cause
 from bitfleet.aggregator.scheduler.tasks import cancel
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.store import JobSession
@@ -22,15 +22,6 @@ CAUSES: Final = frozenset(
     {Refusal.NOT_FINITE, Refusal.NORM, Refusal.WRONG_SHAPE, Refusal.MALFORMED, Refusal.TOO_LARGE, Refusal.INCOMPLETE}
 )
 """Rejections that a correct trainer never causes, unlike a wrong round or a late update."""
-
-
-@dataclass(frozen=True, slots=True)
-class Cause:
-    """One strike against a device."""
-
-    round: int
-    task: str
-    reason: str
 
 
 def causes(session: JobSession, device: str) -> list[Cause]:

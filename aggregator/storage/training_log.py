@@ -8,27 +8,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel
 from sqlalchemy import delete, select
 from sqlalchemy.orm import Session
 
+from bitfleet.aggregator.model_states import Validation
 from bitfleet.aggregator.storage.tables import KeyValue
 from bitfleet.protocol.wire.messages import EnergySource, Manifest
 
 _KEY: Final = "training-log:"
-
-
-class Validation(BaseModel):
-    """A rung's accuracy before and after fine-tuning, on the devices that have measured both versions."""
-
-    rung: str
-    outcome: str = Field(description="by the validation score: gained, level, unproven, worse or ruined")
-    before: float
-    after: float
-    pictures_before: int = Field(description="more than `pictures` if the figure for those alone is not known")
-    pictures: int
-    baseline: int | None = Field(default=None, description="the version before; null if not recorded")
-    candidate: int | None = Field(default=None, description="the version after, which is released under a new number")
 
 
 class Entry(BaseModel):

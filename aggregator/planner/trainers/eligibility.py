@@ -4,15 +4,14 @@ The API, the command line, the web page and the log all show these reasons.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Annotated, Final, Protocol
-
-from pydantic import Field
+from dataclasses import replace
+from typing import Final, Protocol
 
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.inputs import DeviceState, JobSettings
 from bitfleet.aggregator.planner.rungs.reasons import NoPrecision
 from bitfleet.aggregator.planner.trainers.cost import Account
+from bitfleet.aggregator.problems import Exclusion
 from bitfleet.common.number_formats import figure
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.budget import DAY_S
@@ -25,19 +24,6 @@ UNABLE: Final = frozenset({"no-precision", "no-trainer", "codecs", "classifier-a
 """Reasons that waiting cannot resolve as long as there is no model."""
 ROUTINE: Final = frozenset({AT_WORK, CALIBRATION})
 """Reasons that come and go with the rounds, and are not logged."""
-
-
-@dataclass(frozen=True, slots=True)
-class Exclusion:
-    """Why a device is not selected for training. `reason` is a clause that can follow "because"."""
-
-    code: Annotated[
-        str, Field(description="the kind of reason", examples=["energy", "offline", "quarantined", "declined"])
-    ]
-    reason: str
-    remedy: Annotated[str, Field(description="a command, or what to do at the device; empty if you can only wait")] = ""
-    since: Annotated[float, Field(description="0 if unknown")] = 0.0
-    until: Annotated[float, Field(description="when it becomes eligible again; 0 if unknown")] = 0.0
 
 
 Exclusions = dict[str, Exclusion]

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.model_states import Validation
 from bitfleet.aggregator.models import backbone, scores, versions
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.planner.next_work import can_release, judgement
@@ -32,7 +33,6 @@ from bitfleet.aggregator.storage import columns, training_log
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
-from bitfleet.aggregator.storage.training_log import Validation
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS

@@ -9,10 +9,10 @@ A rung is always passed as its name, such as `W4A4@96`. It is parsed only where 
 from typing import Final
 
 from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder import requests, stages
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model

@@ -1,20 +1,17 @@
 """What each rung is doing, or why it waits. The status, the page and the API all show this."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Annotated, Final
-
-from pydantic import Field
+from typing import Final
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.devices.failures import decline_detail
+from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models import quantizing, versions
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import NAMED, Wait, Why
 from bitfleet.aggregator.scheduler import ladder, tasks
 from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, requests, stages
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
@@ -30,19 +27,6 @@ _BUSY: Final = frozenset(
     {*_WORK.values(), Why.DEVICES_TRAIN, Why.QUEUED, Why.QUANTIZING, Why.BEING_TRIED, Why.NOT_MEASURED}
     | {Why.JUST_FAILED, Why.AFTER_FAILURE, Why.RECONNECTING}
 )
-
-
-@dataclass(frozen=True, slots=True)
-class RungActivity:
-    """What a rung is doing, or why it waits."""
-
-    rung: str
-    code: Why
-    text: Annotated[str, Field(description="the same for people, with the reasons that devices have given")]
-    is_busy: Annotated[bool, Field(description="whether work on it is under way, or about to go on")]
-    stage: Annotated[Stage | None, Field(description="of its newest version; null until it is made")]
-    requested: bool
-    training_requested: bool
 
 
 def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ()) -> list[RungActivity]:

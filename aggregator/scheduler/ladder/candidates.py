@@ -12,6 +12,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import backbone, exports, ratings, versions
 from bitfleet.aggregator.models.exports import _keep_in_lane
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -19,7 +20,6 @@ from bitfleet.aggregator.planner.versions.candidates import Outcome
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import fine_tuning, stages
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.tasks import announce_state, committed, terms_of
 from bitfleet.aggregator.scheduler.view import Rejection
 from bitfleet.aggregator.storage import entries

@@ -11,32 +11,13 @@ which of the three a version is.
 """
 
 from collections.abc import Mapping
-from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
 
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
-
-
-class Stage(StrEnum):
-    """How far a version has come."""
-
-    MADE = "made"
-    """It has new layers, and needs a classifier."""
-    SOLVED = "solved"
-    """It has a classifier, and is being measured."""
-    RESTORED = "restored"
-    """It has earlier layers, or another network. These need a classifier but no comparison."""
-    APPROVED = "approved"
-    """It is released as soon as it has the fleet's newest pictures."""
-    RELEASED = "released"
-    TRAINING = "training"
-    """Its training has rounds to go."""
-    RETIRED = "retired"
-    """A candidate that was dropped, or has a successor. Any candidate may retire."""
-
 
 MOVES: Final[Mapping[Stage | None, frozenset[Stage]]] = MappingProxyType(
     {

@@ -2,13 +2,18 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
 from functools import partial
 from typing import Final
 
-from pydantic import BaseModel, Field
-
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.model_states import (
+    TrainingCost,
+    TrainingResult,
+    TrainingState,
+    TrainingStep,
+    TrainingView,
+    Validation,
+)
 from bitfleet.aggregator.models import evaluation, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.versions.accuracy import Basis, ModelAccuracy
@@ -21,65 +26,13 @@ from bitfleet.aggregator.storage import training_log
 from bitfleet.aggregator.storage.job_state import stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
-from bitfleet.aggregator.storage.training_log import Entry, Validation
+from bitfleet.aggregator.storage.training_log import Entry
 from bitfleet.protocol.classifier.change import Change, judge_change
 
 MOST: Final = 10
 """A few trainings of each rung."""
 MOST_ROUNDS: Final = 300
 """Enough for that many long trainings, with their pauses."""
-
-
-class TrainingState(StrEnum):
-    """What has become of a training. The API has the values: only add."""
-
-    RUNNING = "running"
-    VALIDATING = "validating"
-    IN_USE = "in-use"
-    NOT_IN_USE = "not-in-use"
-    REJECTED = "rejected"
-    DIVERGED = "diverged"
-    STOPPED = "stopped"
-
-
-class TrainingStep(BaseModel):
-    """A round of training whose updates were merged."""
-
-    round: int
-    loss: float | None = Field(description="mean cross-entropy on the training pictures; null if not recorded")
-
-
-class TrainingCost(BaseModel):
-    """The totals of all devices, with validation."""
-
-    energy_mj: float = Field(description="for computing")
-    energy_source: str = Field(description="measured, or modelled if any of it is")
-    sent_bytes: int = Field(description="by devices")
-    received_bytes: int = Field(description="by devices: broadcasts, and downloads since their previous updates")
-
-
-class TrainingResult(Validation):
-    """What a fine-tuning has done to a rung."""
-
-    accuracy_before: ModelAccuracy | None = Field(description="null unless both versions have a figure on one basis")
-    accuracy_after: ModelAccuracy | None
-    change: Change
-
-
-class TrainingView(BaseModel):
-    """The fine-tuning of one rung, or of several that share it."""
-
-    rungs: list[str]
-    state: TrainingState
-    rounds: list[int] = Field(description="in order, with those that were paused and those that validated it")
-    steps: list[TrainingStep]
-    steps_planned: int = Field(description="0 if not recorded")
-    began_at: float
-    ended_at: float | None
-    results: list[TrainingResult] = Field(description="also of the rungs that were made from it")
-    cost: TrainingCost | None = Field(description="null if not recorded, or if devices behind leaves took part")
-    is_unproven: bool = Field(default=False, description="whether the validation pictures resemble those of training")
-    is_second_run: bool = Field(default=False, description="whether it is the longer run that follows a released one")
 
 
 @dataclass

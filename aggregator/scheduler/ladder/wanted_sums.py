@@ -10,13 +10,13 @@ from typing import Final
 from bitfleet.aggregator import devices, draft
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.planner.versions.coverage import MissingData, gap_of
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler import tasks
 from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums, flipping, label_check, stages
 from bitfleet.aggregator.scheduler.ladder.collected_sums import NO_SUMS
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage.entries import _START_CLASSIFIERS
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks

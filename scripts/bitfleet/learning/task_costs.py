@@ -7,8 +7,9 @@ from typing import Final
 
 from bitfleet.aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.model_states import TrainingState, TrainingView
 from bitfleet.aggregator.scheduler.ladder import fine_tuning
-from bitfleet.aggregator.scheduler.ladder.training_history import TrainingState, TrainingView, recent
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.edge.system.board import work_mj
 from bitfleet.model import Training

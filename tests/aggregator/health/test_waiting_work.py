@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from bitfleet.aggregator.health.facts import FleetFacts, JobFacts
 from bitfleet.aggregator.health.finding import find
-from bitfleet.aggregator.health.problem import Kind, Problem
 from bitfleet.aggregator.planner.waits import Wait, Why
+from bitfleet.aggregator.problems import Kind, Problem
 
 ABSENT = Wait(Why.ABSENT_SUMS, "W8A8", ("cellar",), ("cat",))
 JOB = JobFacts("main", 2, 1, waits=(ABSENT, Wait(Why.UP_TO_DATE, "W4A4")))

@@ -7,9 +7,9 @@ from support.fleets.solved_fleet import problems
 
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.api import device_changes, fleet_commands
-from bitfleet.aggregator.health.problem import Kind
 from bitfleet.aggregator.planner.next_work import MOST_FAILURES
 from bitfleet.aggregator.planner.waits import Ending, Why
+from bitfleet.aggregator.problems import Kind
 from bitfleet.aggregator.rounds.schedulers import CHECK_EVERY_S
 from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.tables import MAIN, Round, Update

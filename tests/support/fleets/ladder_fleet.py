@@ -8,12 +8,13 @@ from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
 from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models.versions import released
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.rounds.activity import activity
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
-from bitfleet.aggregator.scheduler.ladder.activity import RungActivity, of_rungs
+from bitfleet.aggregator.scheduler.ladder.activity import of_rungs
 from bitfleet.aggregator.storage.tables import Model, Round
 from bitfleet.protocol.classifier.held_out import Score, encode_score
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY

@@ -6,6 +6,7 @@ import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
+from bitfleet.aggregator.model_states import TrainingState
 from bitfleet.aggregator.models import calibrating, quantizing
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import Why
@@ -45,7 +46,7 @@ def test_a_training_whose_request_is_cancelled_is_listed_as_stopped(open_fleet: 
     ladder.rest()
     with context.store.reading() as session:
         (training,) = training_history.recent(session, context)
-    assert training.state is training_history.TrainingState.STOPPED
+    assert training.state is TrainingState.STOPPED
     assert training.ended_at
 
 

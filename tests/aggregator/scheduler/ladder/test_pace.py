@@ -4,6 +4,7 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.scheduler.ladder import stages, wanted_sums
 from bitfleet.aggregator.scheduler.ladder.requests import request_rung
 from bitfleet.aggregator.storage.tables import Model
@@ -28,7 +29,7 @@ def test_versions_wait_longer_during_a_run(open_fleet: Opener, monkeypatch) -> N
     ladder.fleet.clock.pass_(PACE_S)
     assert not is_paced(ladder)
     request_rung(ladder.fleet.context, "W8A8", train=True)
-    while stages.Stage.TRAINING not in map(stages.of, ladder.fleet.rows(Model)):
+    while Stage.TRAINING not in map(stages.of, ladder.fleet.rows(Model)):
         assert ladder.step()
     assert is_paced(ladder)
     ladder.fleet.clock.pass_((wanted_sums.TRAINING_PACES - 1) * PACE_S)

@@ -7,10 +7,10 @@ from support.fleets.api_contexts import ADMIN, NO_TOKEN, api_context_of, client_
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import quantizing
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder import requests
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.storage.tables import Audit
 from bitfleet.protocol.networks import PRETRAINED
 

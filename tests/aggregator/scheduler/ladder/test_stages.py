@@ -8,8 +8,8 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator.api.models import model_view
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.scheduler.ladder import stages
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.storage.tables import Model
 
 

@@ -9,10 +9,11 @@ from bitfleet.aggregator.api.round_words import training_facts
 from bitfleet.aggregator.api.timeline import accuracy_by_rung
 from bitfleet.aggregator.dashboard import trainings as card
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
+from bitfleet.aggregator.model_states import TrainingView
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.models.versions import released
-from bitfleet.aggregator.scheduler.ladder.training_history import TrainingView, recent
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
 from bitfleet.aggregator.storage import training_log
 from bitfleet.aggregator.storage.tables import Round, Update

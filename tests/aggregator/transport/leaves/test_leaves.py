@@ -24,7 +24,6 @@ from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health.maintenance import repair, retention
-from bitfleet.aggregator.health.problem import Kind
 from bitfleet.aggregator.jobs import shared_job
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.presets import PRESETS
@@ -33,6 +32,7 @@ from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.serialization import to_bytes
 from bitfleet.aggregator.models import classes, deployed, forgotten, scores
 from bitfleet.aggregator.planner.waits import Ending
+from bitfleet.aggregator.problems import Kind
 from bitfleet.aggregator.rounds import leaf, leaves, schedulers
 from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
@@ -40,17 +40,7 @@ from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage import entries, history
-from bitfleet.aggregator.storage.tables import (
-    MAIN,
-    Audit,
-    Device,
-    DeviceSums,
-    Export,
-    LeafSum,
-    Model,
-    Round,
-    Token,
-)
+from bitfleet.aggregator.storage.tables import MAIN, Audit, Device, DeviceSums, Export, LeafSum, Model, Round, Token
 from bitfleet.aggregator.transport.leaves import client, peers, registry
 from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError
 from bitfleet.aggregator.transport.leaves.messages import JobState, LeafReport, RootRound, RoundTerms, SumNote
