@@ -47,15 +47,13 @@ from bitfleet.aggregator.transport.authority import DEVICE_DAYS, check_names
 from bitfleet.aggregator.transport.leaves.exchange import Exchange
 from bitfleet.aggregator.transport.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
 from bitfleet.common.files.remembered import Values, flatten, nest
-from bitfleet.common.files.settings_files import read_settings_bytes
 from bitfleet.common.spelling import spell
-from bitfleet.common.text_files import NotText, toml_of
+from bitfleet.common.text_files import NotText, read_settings_bytes, toml_of
 from bitfleet.common.urls import without_secrets
 from bitfleet.protocol import networks
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.precision import OF_AGENTS
-from bitfleet.protocol.model.rung_names import stored_name
-from bitfleet.protocol.model.rungs import precision_of
+from bitfleet.protocol.model.rungs import precision_of, stored_name
 from bitfleet.protocol.networks.pretrained import PretrainedNetwork
 from bitfleet.protocol.wire.topics import check_name
 

@@ -35,7 +35,7 @@ from bitfleet.aggregator.transport.leaves.peers import Peers
 from bitfleet.aggregator.transport.mqtt.logins import Logins
 from bitfleet.aggregator.transport.mqtt.presence import Presence, Rival
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
-from bitfleet.protocol.classifier.test_labels import select_labelled
+from bitfleet.protocol.classifier.linear import select_labelled
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import Topics

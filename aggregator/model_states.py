@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field
 
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.waits import Why
-from bitfleet.protocol.classifier.change import Change
+from bitfleet.protocol.classifier.gain import Change
 
 
 @dataclass(frozen=True, slots=True)

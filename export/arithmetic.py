@@ -29,7 +29,7 @@ import numpy.typing as npt
 
 from bitfleet.export.errors import ExportError
 from bitfleet.protocol.model.architecture import INPUT_STEP, Kind, Layer, Shape
-from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.feature_layers import cells
 from bitfleet.protocol.model.precision import Float32, Precision, activation_range
 from bitfleet.protocol.model.weights import NESTED_BITS
 

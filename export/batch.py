@@ -16,8 +16,8 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet import export, protocol
+from bitfleet.common.installation import installed_version
 from bitfleet.common.progress import Progress, ignore
-from bitfleet.common.version import installed_version
 from bitfleet.export.arithmetic import UInt8
 from bitfleet.export.cache import Cache
 from bitfleet.export.cache_folder import source_digest

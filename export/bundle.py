@@ -12,9 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.common.files.earlier import Notify
-from bitfleet.common.files.outputs import ignore_note, make_output_folder, write_outputs
-from bitfleet.common.version import installed_version
+from bitfleet.common.files.outputs import Notify, ignore_note, make_output_folder, write_outputs
+from bitfleet.common.installation import installed_version
 from bitfleet.export.card import card
 from bitfleet.export.check import MAX_CLASSES_TOLD, Export, export_model
 from bitfleet.export.errors import BundleError

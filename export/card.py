@@ -31,11 +31,11 @@ from bitfleet.export.describe import Description, describe, identify
 from bitfleet.export.errors import ExportError
 from bitfleet.export.usage import instructions, listed, read_class_names
 from bitfleet.export.writer import parse
-from bitfleet.protocol.classifier import confidence, flips, site_file
-from bitfleet.protocol.classifier.fine_tuning import describe_layers
+from bitfleet.protocol.classifier import confidence, flips, site
+from bitfleet.protocol.classifier.metadata import describe_layers
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import FP32, Precision
-from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import with_pixels
 
 
 def card(model: bytes, added: Mapping[str, str] | None = None) -> str:
@@ -91,10 +91,10 @@ def _details(
     }
     if "backbone" in facts:
         rows["layers"] = describe_layers(facts)
-    if site_file.DEVICE in facts:
-        has_guesses = facts.get(site_file.LEARNED_FROM) == site_file.Source.GUESSES
+    if site.DEVICE_KEY in facts:
+        has_guesses = facts.get(site.DEVICE_LEARNED_FROM) == site.Source.GUESSES
         pictures = "pictures, including unlabelled ones" if has_guesses else "labelled pictures"
-        rows["classifier"] = f"that of device {_plain(facts[site_file.DEVICE])}: the fleet's, adapted to its {pictures}"
+        rows["classifier"] = f"that of device {_plain(facts[site.DEVICE_KEY])}: the fleet's, adapted to its {pictures}"
     table = [f"| {name} | {value} |" for name, value in rows.items()]
     name = with_pixels(str(precision), architecture) if "backbone" in facts else precision
     return [f"# An image classifier at {name}", "", "| | |", "|---|---|", *table]
@@ -163,7 +163,7 @@ def _listed(names: list[str]) -> str:
 
 
 def _at_device(facts: Mapping[str, str]) -> str:
-    counts = re.fullmatch(r"([0-9]{1,18})/([1-9][0-9]{0,17})", facts.get(site_file.ACCURACY, ""))
+    counts = re.fullmatch(r"([0-9]{1,18})/([1-9][0-9]{0,17})", facts.get(site.DEVICE_ACCURACY, ""))
     if counts is None:
         return f"Not measured at this device. `{spell('evaluate')}` measures it on labelled pictures."
     correct, pictures = map(int, counts.groups())
@@ -174,7 +174,7 @@ def _at_device(facts: Mapping[str, str]) -> str:
 
 
 def _accuracy(facts: Mapping[str, str]) -> list[str]:
-    if site_file.DEVICE in facts:
+    if site.DEVICE_KEY in facts:
         return ["## Accuracy at this precision", "", _at_device(facts)]
     counts = class_accuracy(facts)
     if "learned_accuracy" in facts:

@@ -62,9 +62,8 @@ from bitfleet.protocol.model.architecture import (
     Tensors,
     TensorSpec,
 )
-from bitfleet.protocol.model.grids import Grid, grid_of
 from bitfleet.protocol.model.precision import MAX_BIAS, Float32, Int8, Precision, step_of
-from bitfleet.protocol.model.weights import coded_weight, latent_weight
+from bitfleet.protocol.model.weights import Grid, coded_weight, grid_of, latent_weight
 
 MAX_LOG_STEP: Final = 25.0
 """Learned steps must be in [e^−25, e^25], or 1.4e−11 to 7.2e10, so that a product of three fits in float32."""

@@ -6,10 +6,9 @@ from bitfleet.export.errors import ExportError
 from bitfleet.export.graph import build, fold, quantize_weights
 from bitfleet.export.writer import parse
 from bitfleet.protocol.model.architecture import Architecture, Layer, Tensors
-from bitfleet.protocol.model.grids import grid_of
 from bitfleet.protocol.model.nested import END, WIDEST, Nested, Rest, require_nestable, runs_of, weighted
 from bitfleet.protocol.model.precision import Int8, Precision
-from bitfleet.protocol.model.weights import coded_weight
+from bitfleet.protocol.model.weights import coded_weight, grid_of
 
 WORTH_TAKING_OUT = 16
 """The minimum run length in bytes. Shorter runs are not worth an entry and could match other data by chance."""

@@ -1,6 +1,6 @@
 """Estimate a model's latency and energy per picture on a device, from measurements if there are any.
 
-A prediction is that of a fleet's cost model (`protocol.costs.inference`), and names the measurements that it scales.
+A prediction is that of a fleet's cost model (`protocol.costs.cost_model`), and names the measurements that it scales.
 """
 
 import json
@@ -13,9 +13,8 @@ from bitfleet.common.spelling import spell
 from bitfleet.export.errors import ExportError
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import OTHER
+from bitfleet.protocol.costs.cost_model import CostModel, Source, at_any_size, predicted_ms
 from bitfleet.protocol.costs.energy import inference_energy
-from bitfleet.protocol.costs.inference import CostModel, Source
-from bitfleet.protocol.costs.speed import at_any_size, predicted_ms
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Precision

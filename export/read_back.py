@@ -20,12 +20,12 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.metadata import facts_in
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Kind, Layer, Norm, Role
+from bitfleet.protocol.model.feature_layers import Transformer
 from bitfleet.protocol.model.initial import INITIAL_REACH
 from bitfleet.protocol.model.nested import MAGIC as NESTED
 from bitfleet.protocol.model.nested import Nested
 from bitfleet.protocol.model.precision import MAX_WEIGHT_CODE, Float32, Precision, activation_range, max_code, step_of
-from bitfleet.protocol.model.transformer import Transformer
-from bitfleet.protocol.targets.exact_file import Array, ExactFile
+from bitfleet.protocol.targets import Array, ExactFile
 
 MAX_BYTES: Final = 1 << 30
 """Far more than any network that bitfleet exports. A larger file is not read."""

@@ -17,14 +17,12 @@ from bitfleet.export.errors import CheckFailed, ExportError
 from bitfleet.export.pictures import Pictures, load_pictures
 from bitfleet.export.usage import read_class_names
 from bitfleet.export.writer import LOGITS, attach_metadata, check_valid, parse
-from bitfleet.protocol.classifier import unknown
+from bitfleet.protocol.classifier import confidence
 from bitfleet.protocol.classifier.regions import Region
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Float32, Precision
 from bitfleet.protocol.operators import onnx_file
-from bitfleet.protocol.targets import Form, Inexpressible, rewritten
-from bitfleet.protocol.targets.exact_file import ExactFile
-from bitfleet.protocol.targets.forms import FEATURES, TARGETS
+from bitfleet.protocol.targets import FEATURES, TARGETS, ExactFile, Form, Inexpressible, rewritten
 
 MOST_PICTURES: Final = 1024
 """Enough to tell agreement to a point. At 224×224, they make a calibration file of 150 MB."""
@@ -74,7 +72,7 @@ def files_for(
     """
     network, precision, facts = identify(parse(model))
     try:
-        check_valid(made := rewritten(unknown.file_without_centres(model), form_for(target, precision)))
+        check_valid(made := rewritten(confidence.file_without_centres(model), form_for(target, precision)))
     except Inexpressible as error:
         raise ExportError(str(error)) from error
     exact = ExactFile(model)
@@ -150,7 +148,7 @@ def _classifier(exact: ExactFile, facts: Mapping[str, str], features_id: str) ->
         bias=bias_K[used],
         names=names_K[used],
         features_id=features_id,
-        **_region_arrays(unknown.regions_in(facts)),
+        **_region_arrays(confidence.regions_in(facts)),
     )
     return buffer.getvalue()
 

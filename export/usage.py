@@ -108,10 +108,10 @@ def _confidence(architecture: Architecture, precision: Precision, facts: Mapping
     if SCALE in facts:
         yield "The softmax of the logits is the confidence, fitted on validation pictures."
     features = architecture.at(precision).layers[-1].inputs[0]
-    if regions.KEY in facts:
+    if regions.REGIONS_KEY in facts:
         yield (
             f"Predict {UNKNOWN} if the uint8 tensor {features}, added as an output, is outside every region in the"
-            f" metadata {PREFIX}{regions.KEY}, a JSON list. With x as the tensor's first values, and"
+            f" metadata {PREFIX}{regions.REGIONS_KEY}, a JSON list. With x as the tensor's first values, and"
             " v = weights * (x - centre), that is if v @ v - factors @ (directions @ v)**2 > limit. In Base64 are"
             " centre and weights as uint8, and directions as rows of int8."
         )

@@ -29,9 +29,9 @@ from bitfleet.protocol import operators
 from bitfleet.protocol.classifier.metadata import PREFIX, without_prefix
 from bitfleet.protocol.codec.layout import MAGIC as WEIGHTS
 from bitfleet.protocol.model.architecture import INPUT, Architecture
-from bitfleet.protocol.model.grids import PLANES, Grid, grid_of
 from bitfleet.protocol.model.nested import MAGIC as NESTED
 from bitfleet.protocol.model.precision import Int8, Precision
+from bitfleet.protocol.model.weights import PLANES, Grid, grid_of
 from bitfleet.protocol.operators import onnx_file
 
 OPSET: Final = 21

@@ -10,8 +10,10 @@ from bitfleet.common.number_formats import (
     size,
     span,
 )
-from bitfleet.common.tables import csv_text
-from bitfleet.common.text import FORMULA  # noqa: F401 (FORMULA was defined here)
+from bitfleet.common.text import (
+    FORMULA,  # noqa: F401 (FORMULA was defined here)
+    csv_text,
+)
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 
 ACTIONS: Final = {

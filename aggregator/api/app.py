@@ -41,7 +41,7 @@ from bitfleet.aggregator.api.routing import open_to_all
 from bitfleet.aggregator.api.timing_routes import timing
 from bitfleet.aggregator.roles import ANONYMOUS
 from bitfleet.aggregator.transport.keyring import SERVER, Keyring
-from bitfleet.common.version import installed_version
+from bitfleet.common.installation import installed_version
 
 MAX_BODY_BYTES: Final = 64 * 1024
 """Only agent bundles are larger; updates arrive over MQTT."""

@@ -33,7 +33,7 @@ from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model import patch
 from bitfleet.protocol.model.weight_patch import MAX_SOURCES
 from bitfleet.protocol.operators.mending import mended
-from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy import masked_payloads
 
 blobs = APIRouter()
 SHARED_BYTES: Final = 16 * 1024 * 1024
@@ -243,7 +243,7 @@ def _is_private(path: Path) -> bool:
     """Whether a file must not be served, because votes and feature sums can reveal much about a device."""
     with path.open("rb") as file:
         beginning = file.read(MAX_BEGINNING_BYTES)
-    if beginning.startswith((feature_sums.MAGIC, masked_sums.MAGIC)):
+    if beginning.startswith((feature_sums.MAGIC, masked_payloads.SUMS_MAGIC)):
         return True
     try:
         return read_header(beginning)[0].content in VOTED

@@ -11,8 +11,7 @@ from bitfleet.aggregator.planner.rungs import reasons
 from bitfleet.aggregator.planner.rungs.reasons import at_least
 from bitfleet.common.number_formats import figure, plural
 from bitfleet.protocol.costs.budget import J_PER_WH
-from bitfleet.protocol.model.rung_names import RungNamer
-from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.model.rungs import RungNamer, parse_rung
 
 LARGE_LOSS: Final = 0.1
 """A loss of accuracy that deserves a warning: ten points."""

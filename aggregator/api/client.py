@@ -20,7 +20,7 @@ from bitfleet.aggregator.transport.authority import AUTHORITY
 from bitfleet.aggregator.transport.keyring import CERTIFICATES
 from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import NotText, text_of
-from bitfleet.protocol.wire.token_kinds import is_join_token, may_be_plain_join_token
+from bitfleet.protocol.wire.membership import is_join_token, may_be_plain_join_token
 
 API: Final = "/api/v1"
 """The prefix of the HTTP API's routes; defined here, since commands do not load the server."""

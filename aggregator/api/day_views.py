@@ -10,8 +10,8 @@ from bitfleet.aggregator.planner.records import Alternative
 from bitfleet.aggregator.planner.rungs import reasons
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING
 from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.day import NONE, PART_NAMES, Day
-from bitfleet.protocol.costs.inference import Source
 
 
 class PartView(BaseModel):

@@ -42,7 +42,7 @@ from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
 from bitfleet.protocol.costs.day import Day
 from bitfleet.protocol.costs.limits import ENERGY
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
 AUTO: Final = "auto"

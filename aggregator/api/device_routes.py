@@ -16,7 +16,7 @@ from bitfleet.aggregator.api.paging import PAGED, Page, PagerDep
 from bitfleet.aggregator.api.routing import MISSING, DeviceName, found, reading_router, require_device, writing_router
 from bitfleet.aggregator.context import LOG_WAIT_S
 from bitfleet.aggregator.errors import Busy
-from bitfleet.protocol.model.rung_names import TYPED_PATTERN
+from bitfleet.protocol.model.rungs import TYPED_PATTERN
 
 reading = reading_router()
 writing = writing_router(Depends(at_its_leaf))

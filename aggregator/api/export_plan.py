@@ -31,7 +31,7 @@ from bitfleet.common.spelling import spell
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.classifier.metadata import PREFIX
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
-from bitfleet.protocol.costs.inference import Inference, predict_reading
+from bitfleet.protocol.costs.cost_model import Inference, predict_reading
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.model.rungs import network_of, parse_rung
 from bitfleet.protocol.operators import onnx_file

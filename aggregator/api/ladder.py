@@ -27,10 +27,9 @@ from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.protocol.classifier import model_labelled
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.energy import MJ_PER_J
-from bitfleet.protocol.costs.inference import Source
-from bitfleet.protocol.model.rung_names import network_title
-from bitfleet.protocol.model.rungs import network_of, parse_rung
+from bitfleet.protocol.model.rungs import network_of, network_title, parse_rung
 
 SAMPLE: Final = 50
 """Devices that are listed, and whose energy is used. More would not fit into a chart."""

@@ -30,7 +30,7 @@ from bitfleet.aggregator.transport.leaves import passes
 from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.aggregator.transport.leaves.peers import Leaf, Peers
 from bitfleet.aggregator.transport.leaves.registry import Leaves
-from bitfleet.protocol.wire.enrolment import fingerprint
+from bitfleet.protocol.wire.membership import fingerprint
 
 ANSWERS_WITHIN_S: Final = 10.0
 """The timeout when the root needs a leaf's response to build its own."""

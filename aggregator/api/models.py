@@ -29,7 +29,7 @@ from bitfleet.aggregator.scheduler import quarantine
 from bitfleet.aggregator.scheduler.ladder import label_check
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model, Round
-from bitfleet.protocol.model.network_table import network_table
+from bitfleet.protocol.model.architecture import network_table
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.model.rungs import precision_of
 from bitfleet.protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES

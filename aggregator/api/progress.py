@@ -21,7 +21,7 @@ from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
 from bitfleet.common.spelling import spell
-from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.wire.messages import Status
 
 _EARLIER_ROUNDS: Final = 3

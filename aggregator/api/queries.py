@@ -50,7 +50,7 @@ from bitfleet.aggregator.storage.tables import (
 )
 from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.errors import Unsupported
-from bitfleet.protocol.model.rung_names import parse_typed, stored_name
+from bitfleet.protocol.model.rungs import parse_typed, stored_name
 from bitfleet.protocol.wire.messages import Purpose, Status
 
 RECEIPTS_SHOWN = 50

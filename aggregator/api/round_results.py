@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import astuple, dataclass, fields
 from typing import Final
 
-from bitfleet.common.tables import csv_text
+from bitfleet.common.text import csv_text
 
 
 @dataclass(frozen=True, kw_only=True)

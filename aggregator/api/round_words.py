@@ -5,9 +5,9 @@ from typing import Final
 from bitfleet.aggregator.api.words import Json
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.common.number_formats import plural, size, span
-from bitfleet.protocol.classifier.change import Change
+from bitfleet.protocol.classifier.gain import Change
 from bitfleet.protocol.costs.energy import MJ_PER_J
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 _KINDS: Final = {
     "train": "training",

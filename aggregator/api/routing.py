@@ -19,7 +19,7 @@ from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
-from bitfleet.common.encoding import NOT_UTF_8
+from bitfleet.common.entry import NOT_UTF_8
 
 T = TypeVar("T")
 ROUND_LIMIT = (1 << 31) - 1

@@ -3,7 +3,7 @@
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 
 def rung_namer_at(session: JobSession, job: Job | None, number: int) -> RungNamer:

@@ -13,7 +13,7 @@ from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model
-from bitfleet.protocol.model.rung_names import model_name
+from bitfleet.protocol.model.rungs import model_name
 
 
 class RunningModel(BaseModel):

@@ -31,8 +31,8 @@ from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
 from bitfleet.aggregator.transport.leaves.peers import Leaf
+from bitfleet.common.installation import installed_version
 from bitfleet.common.urls import without_login
-from bitfleet.common.version import installed_version
 from bitfleet.protocol.model.rungs import parse_rung
 
 _NOTABLE: Final = 10

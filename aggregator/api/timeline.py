@@ -19,7 +19,7 @@ from bitfleet.aggregator.storage.audit import DONE
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
 from bitfleet.common.number_formats import plural
-from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.wire.messages import Status
 
 BUDGETS: Final = "budgets"

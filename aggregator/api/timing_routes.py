@@ -19,8 +19,8 @@ from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.costs.cost_model import daily_j
 from bitfleet.protocol.costs.day import Day, Part
-from bitfleet.protocol.costs.inference import daily_j
 from bitfleet.protocol.errors import Forged
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.rungs import network_of, parse_rung

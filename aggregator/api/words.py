@@ -10,7 +10,7 @@ from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.number_formats import figure, span
 from bitfleet.common.spelling import spell
 from bitfleet.protocol import networks
-from bitfleet.protocol.model.rung_names import RungNamer, with_pixels
+from bitfleet.protocol.model.rungs import RungNamer, with_pixels
 from bitfleet.protocol.wire.messages import Status
 
 Json = dict[str, Any]

@@ -7,7 +7,7 @@ from bitfleet.aggregator.commands.console import bar
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
 from bitfleet.common.number_formats import figure, size
 from bitfleet.common.terminal import Table, shown
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 
 def day_table(day: Json, used_j: float | None) -> Table:

@@ -53,7 +53,7 @@ from bitfleet.common.number_formats import plural, size
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import console, say, shown
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
-from bitfleet.protocol.model.rung_names import parse_typed
+from bitfleet.protocol.model.rungs import parse_typed
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
 
 

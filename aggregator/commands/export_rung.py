@@ -37,7 +37,7 @@ from bitfleet.export.errors import ExportError
 from bitfleet.export.targets import form_for
 from bitfleet.export.usage import read_class_names
 from bitfleet.export.writer import parse, read_metadata
-from bitfleet.protocol.classifier.fine_tuning import describe_layers
+from bitfleet.protocol.classifier.metadata import describe_layers
 from bitfleet.protocol.model.rungs import parse_rung
 
 POLL_S: Final = 1.0

@@ -21,13 +21,11 @@ from bitfleet.common.number_formats import figure, plural, size, span
 from bitfleet.common.terminal import shown
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import OTHER
-from bitfleet.protocol.costs.channel import USUAL_KM
 from bitfleet.protocol.costs.energy import MJ_PER_J, TRAINING_PASSES, model_bytes, passes_of
-from bitfleet.protocol.costs.label_traffic import LabelTraffic
-from bitfleet.protocol.costs.link_energy import link_of
+from bitfleet.protocol.costs.traffic import USUAL_KM, LabelTraffic, link_of
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.plugins import Kind
-from bitfleet.protocol.privacy.masked_sums import lanes_of
+from bitfleet.protocol.privacy.masked_payloads import lanes_of_sums
 from bitfleet.protocol.wire.messages import TELEMETRY_S
 
 HOUR_S: Final = 3600.0
@@ -140,7 +138,7 @@ class PlannedFleet:
         if job.solves:  # each selected device has one new label
             classes = len(job.classes) or min(job.network.classes, MEASURED_CLASSES)
             sizes = LabelTraffic(feature_shape(job.network).inputs, classes)
-            usual_bytes = lanes_of(sizes.features, classes).size_bytes if job.helpers else sizes.sums_bytes(1)
+            usual_bytes = lanes_of_sums(sizes.features, classes).size_bytes if job.helpers else sizes.sums_bytes(1)
             base_bytes = 0
             epochs = 0
             cycle = 1

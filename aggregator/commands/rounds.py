@@ -15,7 +15,7 @@ from bitfleet.aggregator.commands.console import JobOption, JsonOption, Server, 
 from bitfleet.common.number_formats import size
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import Table, say, shown
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 
 def rounds(

@@ -15,9 +15,9 @@ import typer
 
 from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.common.entry import importing
+from bitfleet.common.installation import installed_version
 from bitfleet.common.spelling import NETWORKS, spell
 from bitfleet.common.terminal import say
-from bitfleet.common.version import installed_version
 
 if TYPE_CHECKING:
     from bitfleet.aggregator.members.cards import CardMaker
@@ -243,11 +243,11 @@ def run(
     with importing():
         from bitfleet.aggregator.models import versions
         from bitfleet.aggregator.server.service import open_service
-        from bitfleet.common import heap
+        from bitfleet.common import memory
         from bitfleet.export import blas
 
     if versions.release_rule(settings.job).is_rare and not settings.jobs:
-        heap.keep_small()
+        memory.keep_heap_small()
         blas.one_thread()  # each thread would keep a buffer of its own
     logs.set_up(settings.log_format, settings.fleet)
     # Until the service runs, SIGTERM ends the process outright, which all stored state survives. An exception from the

@@ -28,7 +28,7 @@ from bitfleet.export.card_facts import FLEET_VALIDATION, accuracy_text
 from bitfleet.protocol.costs.boards import SHORT_NAMES
 from bitfleet.protocol.costs.budget import USUAL_INFERENCES
 from bitfleet.protocol.model.precision import FP32
-from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import with_pixels
 
 TITLE: Final = "Export a model"
 Number = TypeVar("Number", int, float)

@@ -25,7 +25,7 @@ from bitfleet.aggregator.dashboard.reverse_proxy import outside
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Branch, drawn
 from bitfleet.aggregator.roles import Role
-from bitfleet.common.version import installed_version
+from bitfleet.common.installation import installed_version
 
 NOTICES: Final = {"primary": "#0a6e6e", "positive": "#0a6e6e", "negative": "#b3261e"}
 """Notification colours. Their text is white in both themes."""

@@ -8,7 +8,7 @@ from bitfleet.aggregator.api.round_words import training_costs, training_results
 from bitfleet.aggregator.dashboard import charts
 from bitfleet.aggregator.dashboard.parts import badge, box, card, disclosure, facts, tabs, when
 from bitfleet.aggregator.model_states import TrainingState, TrainingView
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 _BADGES: Final = {
     TrainingState.RUNNING: "collecting",

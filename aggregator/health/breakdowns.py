@@ -24,7 +24,7 @@ from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, Dev
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.protocol import plugins
-from bitfleet.protocol.codec.plugin import FALLBACK_RECIPE
+from bitfleet.protocol.codec.base import FALLBACK_RECIPE
 from bitfleet.protocol.codec.recipe import Recipe
 
 REPEATS: Final = 3

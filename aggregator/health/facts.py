@@ -7,7 +7,7 @@ from typing import Final
 from bitfleet.aggregator.planner.waits import Wait
 from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.storage.tables import FINISHED
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 from bitfleet.protocol.wire.messages import Fault, Status
 
 CLOCK_OFF_S: Final = 300.0

@@ -25,9 +25,8 @@ from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.spelling import spell
-from bitfleet.protocol.classifier.class_names import listed, quoted
+from bitfleet.protocol.classifier.class_names import listed, question_of, quoted
 from bitfleet.protocol.classifier.conflicts import Cause
-from bitfleet.protocol.classifier.questions import question_of
 
 # --- labels that are held back, or are learned although they conflict with others ---
 

@@ -53,7 +53,7 @@ from bitfleet.aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from bitfleet.common.version import installed_version
+from bitfleet.common.installation import installed_version
 from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.model.rungs import LISTED_FAMILIES
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, Status

@@ -11,7 +11,7 @@ from pydantic.dataclasses import dataclass
 from bitfleet.common.urls import without_secrets
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.rung_names import parse_typed
+from bitfleet.protocol.model.rungs import parse_typed
 
 T = TypeVar("T")
 WORDS: Final = {

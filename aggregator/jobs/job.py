@@ -25,13 +25,11 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.class_names import class_list_error
 from bitfleet.protocol.classifier.feature_sums import MAX_INPUTS
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE, Recipe
-from bitfleet.protocol.costs.channel import USUAL_KM
-from bitfleet.protocol.costs.link_energy import CELL, Link, link_of
+from bitfleet.protocol.costs.traffic import CELL, USUAL_KM, Link, link_of
 from bitfleet.protocol.model.architecture import Architecture, Norm
 from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
 from bitfleet.protocol.model.precision import FP32, MAX_PROFILES, Precision
-from bitfleet.protocol.model.rung_names import network_title
-from bitfleet.protocol.model.rungs import Resized, network_of
+from bitfleet.protocol.model.rungs import Resized, network_of, network_title
 from bitfleet.protocol.privacy import votes
 from bitfleet.protocol.wire.messages import MAX_HELPERS, MAX_RUNGS
 

@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.protocol import plugins
-from bitfleet.protocol.codec.plugin import FALLBACK_RECIPE
+from bitfleet.protocol.codec.base import FALLBACK_RECIPE
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.plugins import Kind
 

@@ -18,8 +18,7 @@ from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import FP32, Precision
-from bitfleet.protocol.model.rung_names import with_pixels
-from bitfleet.protocol.model.rungs import needs_training
+from bitfleet.protocol.model.rungs import needs_training, with_pixels
 from bitfleet.protocol.networks.pretrained import PretrainedNetwork
 
 KindName = Literal["train", "calibrate", "vote", "solve", "masked_solve", "score", "tune"]

@@ -24,7 +24,7 @@ from bitfleet.aggregator.transport.leaves.exchange import Invitation
 from bitfleet.aggregator.transport.mqtt.logins import Login
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.errors import Forged, ProtocolError
-from bitfleet.protocol.wire.enrolment import join_bytes, join_token, proof_bytes, split_token
+from bitfleet.protocol.wire.membership import join_bytes, join_token, proof_bytes, split_token
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import check_name
 

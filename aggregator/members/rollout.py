@@ -33,8 +33,7 @@ from bitfleet.aggregator.storage.tables import MAIN, Bundle, Device, Trial
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.wire.messages import AgentOffer, Status
-from bitfleet.protocol.wire.release import release_order
-from bitfleet.protocol.wire.slot import SLOT_FILE, Contents
+from bitfleet.protocol.wire.release import SLOT_FILE, SlotContents, release_order
 
 SILENT_S: Final = 900.0
 """A device that is silent for this long is lost. An update takes seconds, or three minutes if it fails."""
@@ -199,7 +198,7 @@ def _offer(session: JobSession, fleet: FleetContext, device: Device, bundle: Bun
 # --- operator commands; each is one transaction ---
 
 
-def contents_of(bundle: bytes) -> Contents:
+def contents_of(bundle: bytes) -> SlotContents:
     """Read the manifest of a bundle that `scripts/package bundle` made.
 
     Raises:
@@ -208,14 +207,20 @@ def contents_of(bundle: bytes) -> Contents:
     try:
         with tarfile.open(fileobj=io.BytesIO(bundle), mode="r|xz") as archive:
             file = next((archive.extractfile(member) for member in archive if member.name == SLOT_FILE), None)
-            return Contents.parse(file.read() if file else b"")
+            return SlotContents.parse(file.read() if file else b"")
     except (tarfile.TarError, lzma.LZMAError, EOFError, Malformed) as error:
         problem = f"the file is not an agent bundle ({error}): expected one that 'scripts/package bundle' made"
         raise CommandRefused(Fault.INVALID, problem) from error
 
 
 def add_agent(
-    fleet: FleetContext, version: str, contents: Contents, digest: str, size_bytes: int, signature: bytes, plan: Plan
+    fleet: FleetContext,
+    version: str,
+    contents: SlotContents,
+    digest: str,
+    size_bytes: int,
+    signature: bytes,
+    plan: Plan,
 ) -> None:
     """Roll out a bundle that is already stored. It supersedes older bundles for the same build."""
     if list(plan.shares) != sorted({*plan.shares}) or plan.shares[-1:] != (1.0,):

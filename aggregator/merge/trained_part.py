@@ -1,8 +1,8 @@
-"""Take the trained weights out of a global model, and put them back (`protocol.model.trained_weights`)."""
+"""Take the trained weights out of a global model, and put them back (`protocol.model.method`)."""
 
 from bitfleet.aggregator.merge.global_model import GlobalModel, shared_specs
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.trained_weights import trained_part, with_trained_parts
+from bitfleet.protocol.model.method import trained_part, with_trained_parts
 
 
 def part_of(model: GlobalModel, trained: Architecture) -> GlobalModel:

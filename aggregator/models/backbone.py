@@ -27,9 +27,9 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import NORM_EPSILON, Architecture, Layer, Norm, Role, Tensors, TensorSpec
 from bitfleet.protocol.model.initial import derive_profile
 from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
+from bitfleet.protocol.model.method import is_trained as is_trained_tensor
 from bitfleet.protocol.model.precision import FP32, Float32, Precision, is_mid_rise, step_of
 from bitfleet.protocol.model.rungs import parse_rung, precision_of
-from bitfleet.protocol.model.trained_weights import is_trained as is_trained_tensor
 from bitfleet.protocol.model.weight_patch import ONE, dither
 from bitfleet.protocol.model.weights import coded_weight
 

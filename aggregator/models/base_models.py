@@ -27,8 +27,8 @@ from bitfleet.protocol.codec.payload import Content, Header, decode, encode, hea
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.base_model import apply_step, length, state_of
+from bitfleet.protocol.model.method import trained_part
 from bitfleet.protocol.model.precision import Precision, join, parse_several
-from bitfleet.protocol.model.trained_weights import trained_part
 from bitfleet.protocol.wire.messages import MAX_STEPS, Step
 
 # --- encoding ---

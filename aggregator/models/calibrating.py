@@ -8,7 +8,7 @@ from typing import Final
 from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from bitfleet.aggregator.storage.blobs import BlobReader
-from bitfleet.common.heap import keep_small
+from bitfleet.common.memory import keep_heap_small
 from bitfleet.common.progress import Progress, ignore
 from bitfleet.export.arithmetic import UInt8
 from bitfleet.export.calibration import refit, synthetic
@@ -61,7 +61,7 @@ def derive(task: Task, progress: Progress = ignore) -> bytes:
 
 
 def in_child(make: Make, task: Task, progress: Progress = ignore) -> bytes:
-    keep_small()
+    keep_heap_small()
     return make(task, progress)
 
 

@@ -28,13 +28,20 @@ from bitfleet.aggregator.storage.job_state import stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
 from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITES, FLEET_VALIDATION
-from bitfleet.protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy
+from bitfleet.protocol.classifier.accuracy import (
+    APPLIES_TO,
+    CURE,
+    NOT_KNOWN,
+    TOO_FEW,
+    TOO_FEW_ADVICE,
+    Accuracy,
+    ClassAccuracy,
+)
 from bitfleet.protocol.classifier.class_names import listed
 from bitfleet.protocol.classifier.confidence import UNKNOWN
-from bitfleet.protocol.classifier.few_pictures import ADVICE, TOO_FEW
-from bitfleet.protocol.classifier.fine_tuning import START_FINE_TUNED
-from bitfleet.protocol.classifier.grouping import Grouping, class_bits
+from bitfleet.protocol.classifier.held_out import Grouping, class_bits
 from bitfleet.protocol.classifier.linear import REPORTED_UNKNOWN
+from bitfleet.protocol.classifier.metadata import START_FINE_TUNED
 from bitfleet.protocol.wire.messages import HeldBack
 
 MOST_DEVICES: Final = 1000
@@ -120,7 +127,7 @@ class Evaluation:
         if self.record and self.record.basis is Basis.SEEN:
             return "To measure the accuracy, add test pictures."
         if self.record and self.record.has_small_classes:
-            return ADVICE
+            return TOO_FEW_ADVICE
         if self.held_back == HeldBack.COPIES:
             return "To measure the accuracy, remove the copies. Training varies the pictures itself."
         if not self.held_back:

@@ -13,15 +13,21 @@ from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.export.graph import is_signed_recode
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES
 from bitfleet.protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
+from bitfleet.protocol.costs.cost_model import Inference, Source, as_range, daily_j, predict_on_board
 from bitfleet.protocol.costs.day import Day, Part, describe_excess, fitting_rungs, predicted_idle_day
-from bitfleet.protocol.costs.inference import Inference, Source, daily_j, predict_on_board
 from bitfleet.protocol.costs.limits import Limits
-from bitfleet.protocol.costs.ranges import as_range
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import OF_AGENTS, Precision
-from bitfleet.protocol.model.rung_names import network_title, parse_typed, stored_name
-from bitfleet.protocol.model.rungs import Resized, network_of, parse_rung, precision_of
+from bitfleet.protocol.model.rungs import (
+    Resized,
+    network_of,
+    network_title,
+    parse_rung,
+    parse_typed,
+    precision_of,
+    stored_name,
+)
 
 # --- the rungs that a job can make on request, besides those in its setting `precisions` ---
 

@@ -28,7 +28,7 @@ from bitfleet.export.batch import export_all
 from bitfleet.export.cache import Cache
 from bitfleet.export.errors import ExportError
 from bitfleet.export.writer import parse, read_metadata
-from bitfleet.protocol.classifier import feature_sums, held_out, site, site_file, unknown
+from bitfleet.protocol.classifier import confidence, feature_sums, held_out, site
 from bitfleet.protocol.classifier.metadata import facts_in
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.precision import FP32
@@ -272,7 +272,7 @@ def _of_version(
     shown = (hold_out or noise(master.network)).in_fleet(class_names, labels)
     for name in missing:
         facts = exports.metadata(fleet, version, name, model.backbone, trained=is_trained)
-        facts |= unknown.without_centres(exports.confidence_facts(blobs, model, name)) | of_job
+        facts |= confidence.without_centres(exports.confidence_facts(blobs, model, name)) | of_job
         integers = GlobalModel.from_bytes(blobs.get(quantized[name])) if model.backbone else None
         jobs.append(exports.job_of(master, integers, name, shown, class_names, facts))
     made = dict(zip(missing, export_all(jobs, cache=cache, progress=progress), strict=True))
@@ -373,10 +373,10 @@ def _adapted(blobs: BlobReader, device: Device, row: Model, sent: DeviceSums, co
     adapter = site.Adapter.for_file(facts, held_out.decode(blobs.get(row.held_out)))
     info = device.info_or_blank
     layer_KJ = adapter.fleet.whole() if sent.doubt or site.KEEPS_COMMON in info.codecs else adapter.adapted(sums)
-    labels_K, stored_KJ = site_file.changed_outputs(adapter.fleet, layer_KJ, facts)
-    rule = unknown.for_sums(facts, sums)
+    labels_K, stored_KJ = site.changed_outputs(adapter.fleet, layer_KJ, facts)
+    rule = confidence.regions_for_sums(facts, sums)
     if not (len(labels_K) or rule):
         return None
     answers = [(each.label, each.answer, each.pictures) for each in info.answers if info.rated == row.held_out]
-    added = {**rule, site_file.LEARNED_FROM: site_file.Source.LABELS.value}
-    return site_file.with_classifier(common, labels_K, stored_KJ, added | site_file.owner_facts(device.id, answers))
+    added = {**rule, site.DEVICE_LEARNED_FROM: site.Source.LABELS.value}
+    return site.with_classifier(common, labels_K, stored_KJ, added | site.owner_facts(device.id, answers))

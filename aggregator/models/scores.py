@@ -26,10 +26,8 @@ from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import BackboneScores, Model
 from bitfleet.aggregator.transport.leaves.messages import ModelFile
-from bitfleet.protocol.classifier.accuracy import are_most
-from bitfleet.protocol.classifier.few_pictures import are_too_few
-from bitfleet.protocol.classifier.grouping import Grouping
-from bitfleet.protocol.classifier.held_out import Score
+from bitfleet.protocol.classifier.accuracy import are_most, are_too_few
+from bitfleet.protocol.classifier.held_out import Grouping, Score
 from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS
 
 MOST_DEVICES: Final = 100

@@ -26,7 +26,7 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.number_formats import plural
 from bitfleet.export.backbone import LabelledFeatures, compute_features
 from bitfleet.export.errors import ExportError
-from bitfleet.protocol.classifier.test_labels import select_labelled
+from bitfleet.protocol.classifier.linear import select_labelled
 from bitfleet.protocol.model.precision import UInt8
 
 # --- the pictures that count, labelled as a device would label them: by every name that a class has had ---

@@ -20,7 +20,7 @@ from bitfleet.aggregator.models import backbone, test_pictures
 from bitfleet.aggregator.models.test_pictures import LabelledPictures
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Model
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.export.backbone import CheckedBackbone, can_replace_classifier, export_backbone, replace_classifier
 from bitfleet.export.batch import ExportJob
 from bitfleet.export.blas import one_thread
@@ -29,10 +29,10 @@ from bitfleet.export.pictures import resized
 from bitfleet.export.reference import IntegerNetwork
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import ridge
-from bitfleet.protocol.classifier.noise import noise_pictures
+from bitfleet.protocol.classifier.regions import noise_pictures
 from bitfleet.protocol.model import patch
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Precision, UInt8
 
 # --- the shape and the scale of a backbone's features ---

@@ -21,10 +21,10 @@ from bitfleet.protocol.codec import payload
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model import weight_patch
 from bitfleet.protocol.model.architecture import Role
-from bitfleet.protocol.model.grids import grid_of
 from bitfleet.protocol.model.precision import Precision, UInt8
 from bitfleet.protocol.model.rungs import DEFAULT_RUNG_COUNT, parse_rung, precision_of
 from bitfleet.protocol.model.weight_patch import MAX_COLUMNS, ONE, WIDTHS, Matrix, Prediction
+from bitfleet.protocol.model.weights import grid_of
 from bitfleet.protocol.operators import onnx_file
 
 # --- finding the weights in a blob, and fitting their prediction ---

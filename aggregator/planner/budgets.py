@@ -16,9 +16,9 @@ from bitfleet.protocol.costs.budget import (
     idle_j_per_day,
     predicted_waiting_j,
 )
+from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.day import Day, Part
 from bitfleet.protocol.costs.energy import MJ_PER_J
-from bitfleet.protocol.costs.inference import Source, daily_j
 from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.wire.spending import Spending
 from bitfleet.protocol.wire.tasks import KEEPS_BUDGET

@@ -7,7 +7,7 @@ matters with 10,000 devices. Both types are read-only, and leave out whatever le
 from typing import Final, Protocol, TypeVar
 
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
-from bitfleet.protocol.costs.link_energy import Link
+from bitfleet.protocol.costs.traffic import Link
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Precision
 

@@ -11,7 +11,7 @@ from types import MappingProxyType
 from typing import Any, Final, Never, Self, dataclass_transform
 
 from bitfleet.protocol.costs.limits import ENERGY
-from bitfleet.protocol.costs.reading import reading_mj_at
+from bitfleet.protocol.costs.picture_price import reading_mj_at
 from bitfleet.protocol.stored import from_stored
 from bitfleet.protocol.wire.messages import (
     Answers,

@@ -7,7 +7,7 @@ from typing import Final
 
 from bitfleet.common.number_formats import plural, span
 from bitfleet.common.spelling import spell
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 NAMED: Final = 3
 """The most devices or classes that a sentence names."""

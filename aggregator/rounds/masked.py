@@ -30,9 +30,9 @@ from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, MaskSum, Round, RoundState, Task, TaskState, Update
 from bitfleet.protocol.codec.payload import decode
-from bitfleet.protocol.privacy.device_set import DeviceSet, Member
+from bitfleet.protocol.privacy.masked_payloads import terms_of, terms_of_sums
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum
-from bitfleet.protocol.privacy.terms import terms_of, terms_of_sums
+from bitfleet.protocol.privacy.sealing import DeviceSet, Member
 from bitfleet.protocol.wire.messages import Helper, MaskRequest, Status
 from bitfleet.protocol.wire.schema import to_map
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of

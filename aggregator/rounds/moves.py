@@ -14,7 +14,7 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model, Round, RoundCode, RoundState
 from bitfleet.aggregator.transport.leaves.messages import ModelFile
 from bitfleet.common.number_formats import plural
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 MOVES: Final[Mapping[RoundState, frozenset[RoundState]]] = MappingProxyType(
     {

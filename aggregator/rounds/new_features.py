@@ -36,7 +36,7 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState, Task
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.errors import Malformed
-from bitfleet.protocol.model.levels import CAPABILITY, Levels, covering
+from bitfleet.protocol.model.architecture import LEVELS_CAPABILITY, Levels, covering_levels
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.networks import parse, pretrained_of, with_levels
@@ -194,7 +194,7 @@ def follow_levels(context: JobContext) -> bool:
     if not context.has_new_levels or context.move or not context.fleet.peers.is_alone:
         return False
     with context.store.reading() as session:
-        levels = covering(map(_parse_levels, stored_devices.reported_levels(session)))
+        levels = covering_levels(map(_parse_levels, stored_devices.reported_levels(session)))
         architecture = with_levels(context.job.architecture, levels)
         if levels is None or architecture == context.job.architecture:
             context.has_new_levels = False
@@ -227,7 +227,7 @@ def _obstacle(session: JobSession) -> str:
         return "a change would lose its fine-tuning"
     if inherited.start_classifiers(session):
         return "a change would lose the classifier of its start file"
-    if name := stored_devices.member_without(session, CAPABILITY):
+    if name := stored_devices.member_without(session, LEVELS_CAPABILITY):
         return f"the agent of {name} is too old"
     return ""
 

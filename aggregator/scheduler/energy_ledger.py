@@ -1,7 +1,7 @@
 """The energy ledger: what each round cost a device, and what devices spend by the hour.
 
 A round has an entry for each device, purpose and source, from the device's update. Communication is modelled from the
-bytes that were sent (`protocol.costs.link_energy`): updates and HTTP downloads for each device, broadcasts for all
+bytes that were sent (`protocol.costs.traffic`): updates and HTTP downloads for each device, broadcasts for all
 devices of the round.
 
 The history by the hour grows with the account in a device's telemetry, which includes its rounds. Only for an agent

@@ -34,9 +34,9 @@ from bitfleet.aggregator.storage.entries import (
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from bitfleet.protocol import networks
-from bitfleet.protocol.classifier import confidence, held_out, ridge, unknown
+from bitfleet.protocol.classifier import confidence, held_out, ridge
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
-from bitfleet.protocol.classifier.learned import LearnedFrom
+from bitfleet.protocol.classifier.metadata import LearnedFrom
 from bitfleet.protocol.classifier.start import StartClassifier
 
 ASSUMED_PICTURES: Final = 30
@@ -96,7 +96,7 @@ def _store_classifier(context: JobContext, start: OwnModel, model: GlobalModel) 
     counts = learned.pictures if learned else {}
     pictures = {label: max(1, counts.get(name, ASSUMED_PICTURES)) for label, name in enumerate(start.classes)}
     scale = _scale_of(start)
-    with_rule = scale | unknown.entries(start.facts)
+    with_rule = scale | confidence.unknown_entries(start.facts)
     layer_KJ = backbone.classifier_of(model)[np.flatnonzero(list(map(bool, start.names)))]
     rows = encode_rows(layer_KJ / confidence.factor_of(scale), pictures)
     bits = start.precision.activation_bits

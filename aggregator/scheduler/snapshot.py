@@ -52,8 +52,8 @@ from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Round, R
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import DAY_S
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.energy import MJ_PER_J, passes_of
-from bitfleet.protocol.costs.inference import Source
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.model.rungs import needs_training, parse_rung
 from bitfleet.protocol.wire.messages import EnergySource

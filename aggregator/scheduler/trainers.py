@@ -34,10 +34,10 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode, Task, Update
 from bitfleet.common.spelling import spell
 from bitfleet.protocol import networks
+from bitfleet.protocol.costs.cost_model import training_work
 from bitfleet.protocol.costs.energy import MJ_PER_J
-from bitfleet.protocol.costs.training_time import training_work
 from bitfleet.protocol.model.method import Method
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 _FEW: Final = 32
 _AMPLE: Final = 4

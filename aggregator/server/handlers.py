@@ -32,7 +32,7 @@ from bitfleet.aggregator.storage.uploads import Upload
 from bitfleet.aggregator.transport import duplicates
 from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
 from bitfleet.protocol.privacy.masks import check_size
-from bitfleet.protocol.wire.envelope import Envelope, Stamp, only, open_envelope
+from bitfleet.protocol.wire.envelope import Envelope, Stamp, admit, only, open_envelope
 from bitfleet.protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
@@ -45,7 +45,6 @@ from bitfleet.protocol.wire.messages import (
     State,
     Telemetry,
 )
-from bitfleet.protocol.wire.replay import admit
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import TopicKind, UplinkTopic
 

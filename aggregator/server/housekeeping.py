@@ -11,7 +11,7 @@ from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.server.error_guard import ErrorGuard
 from bitfleet.aggregator.storage import audit, history
 from bitfleet.aggregator.transport.mqtt.connection import Link
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 
 INTERVAL_S: Final = 10.0
 """How often they run. Advancing a rollout of agents reads every device."""

@@ -12,7 +12,7 @@ from bitfleet.aggregator.rounds import closing, eligibility, kinds, opening
 from bitfleet.aggregator.scheduler import leaf_ladder
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.aggregator.transport.leaves.messages import LeafJob, LeafReport
-from bitfleet.common.version import installed_version
+from bitfleet.common.installation import installed_version
 from bitfleet.protocol.wire.messages import Status
 
 

@@ -56,7 +56,7 @@ from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.plugins import supervised_by
 from bitfleet.protocol.wire.envelope import AGGREGATOR
 from bitfleet.protocol.wire.ladder import encode_listing
-from bitfleet.protocol.wire.locating import prove_identity
+from bitfleet.protocol.wire.membership import prove_identity
 from bitfleet.protocol.wire.signing import SigningKey
 
 SWITCH_S: Final = 0.0005

@@ -25,7 +25,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from bitfleet.aggregator.storage.secret_files import SecretError, read_or_create
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.protocol.wire.enrolment import fingerprint
+from bitfleet.protocol.wire.membership import fingerprint
 
 AUTHORITY_KEY: Final = "ca.key"
 AUTHORITY: Final = "ca.crt"

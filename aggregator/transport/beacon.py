@@ -11,7 +11,7 @@ import psutil
 
 from bitfleet.aggregator.ports import EVERY_ADDRESS
 from bitfleet.common.threads import running_thread
-from bitfleet.protocol.wire.locating import BEACON_PORT, encode_beacon
+from bitfleet.protocol.wire.membership import BEACON_PORT, encode_beacon
 from bitfleet.protocol.wire.signing import SigningKey
 
 INTERVAL_S: Final = 10.0

@@ -17,7 +17,7 @@ from pathlib import Path
 from threading import Event
 from typing import Final
 
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.edge.agent.retiming import Retiming
 from bitfleet.edge.inference import providers
 from bitfleet.edge.inference.backend import InUse

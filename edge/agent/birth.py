@@ -8,7 +8,7 @@ from typing import Any
 
 import msgpack
 
-from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.datasets.trained_folds import ASSUMED_FOLDS_FILE
 from bitfleet.edge.agent.assembly import AgentParts
 from bitfleet.edge.agent.classes import announced
@@ -27,11 +27,11 @@ from bitfleet.protocol.classifier import feature_sums, flips, model_labelled, si
 from bitfleet.protocol.codec.recipe import STAGES
 from bitfleet.protocol.costs.picture_price import BOOKED
 from bitfleet.protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
-from bitfleet.protocol.model import levels, rungs, trained_weights, weight_patch
+from bitfleet.protocol.model import architecture, method, rungs, weight_patch
 from bitfleet.protocol.model.method import STORED, TUNE
 from bitfleet.protocol.operators import kernels
 from bitfleet.protocol.plugins import codec_stages
-from bitfleet.protocol.privacy import masked_sums, votes
+from bitfleet.protocol.privacy import masked_payloads, votes
 from bitfleet.protocol.privacy.sealing import introduce
 from bitfleet.protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
 from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, to_map
@@ -163,11 +163,11 @@ def abilities() -> dict[str, Any]:
     """Return the birth fields that depend only on this machine and its software."""
     training: tuple[str, ...] = ()
     if has_engine():
-        training = ENGINE, TUNE, BACKGROUND, SHARED, trained_weights.CAPABILITY
+        training = ENGINE, TUNE, BACKGROUND, SHARED, method.CENTRES_CAPABILITY
     elif can_train() and usable_memory_bytes() >= TORCH_MEMORY_BYTES:
-        training = TUNE, BACKGROUND, SHARED, trained_weights.CAPABILITY
-    tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
-    known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES, levels.CAPABILITY
+        training = TUNE, BACKGROUND, SHARED, method.CENTRES_CAPABILITY
+    tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_payloads.MASKED_SUMS, rungs.CAPABILITY, STORED
+    known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES, architecture.LEVELS_CAPABILITY
     return {
         "version": installed_version("bitfleet"),
         "processor": processor()[:128],

@@ -9,7 +9,7 @@ from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import WORK_FOLDER
 from bitfleet.edge.storage.journal import Record
 from bitfleet.protocol import networks
-from bitfleet.protocol.classifier.class_names import MAX_BYTES, listed, match, question, sendable, vacant
+from bitfleet.protocol.classifier.class_names import MAX_BYTES, ask_about_unknown, listed, match, sendable, vacant
 from bitfleet.protocol.wire.messages import MAX_CLASSES, ClassSource, Offer
 
 log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ def open_question(record: Record, configured: tuple[str, ...] | None = None) -> 
     if record.question or _without_removed(record.classes) != record.classes:
         return record.question  # the aggregator knows more of the cause, and which classes it has removed
     is_sent = not match(own, sendable(configured or own)).unknown
-    return "" if is_sent else question(own, record.classes)
+    return "" if is_sent else ask_about_unknown(own, record.classes)
 
 
 def awaited(record: Record, configured: tuple[str, ...] | None = None) -> str:
@@ -79,7 +79,7 @@ def objection(config: Config, record: Record, offer: Offer) -> str:
     if not found:
         return ""
     if offer.classes:
-        return "" if match(found, offer.classes).index else question(found, offer.classes)
+        return "" if match(found, offer.classes).index else ask_about_unknown(found, offer.classes)
     try:
         index_names(found, config.classes or networks.parse(offer.architecture).classes, str(config.data))
     except DataError as error:

@@ -31,7 +31,7 @@ from bitfleet.edge.storage.journal import Evaluation
 from bitfleet.edge.training.process import FeaturesRequest
 from bitfleet.edge.training.task import Progress, TrainingResult
 from bitfleet.protocol import networks
-from bitfleet.protocol.classifier import site, site_file
+from bitfleet.protocol.classifier import site
 from bitfleet.protocol.classifier.gain import Gain, stages_in
 from bitfleet.protocol.classifier.metadata import facts_in
 from bitfleet.protocol.wire.messages import ModelOffer
@@ -258,7 +258,7 @@ class Evaluator:
         result = compute(self._work, request, timeout_s, self._on_progress).result
         own = PersonalClassifier.read(personal)
         if own is not None:
-            owner = site_file.owner_facts(self._device.name, result.tensors["answers"].tolist())
+            owner = site.owner_facts(self._device.name, result.tensors["answers"].tolist())
             own = replace(own, facts={**own.facts, **owner})
         return result, own
 

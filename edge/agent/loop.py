@@ -18,7 +18,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.common.progress import ProgressLog
 from bitfleet.edge.agent.agent_update import AgentUpdate
 from bitfleet.edge.agent.assembly import AgentParts

@@ -20,10 +20,10 @@ from bitfleet.edge.storage.lifecycle import Lifecycle
 from bitfleet.edge.storage.opened_rounds import OpenedRounds
 from bitfleet.edge.storage.outbox import Entry, OutboxFull
 from bitfleet.protocol.errors import LocalProtocolError, ProtocolError
-from bitfleet.protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
 from bitfleet.protocol.privacy.masks import sum_of_masks
+from bitfleet.protocol.privacy.sealing import DeviceSet, SetRefused, open_seeds
 from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
-from bitfleet.protocol.wire.identity import read_roster
+from bitfleet.protocol.wire.membership import read_roster
 from bitfleet.protocol.wire.messages import REASON, Decline, DeclineReason, EnergySource, Manifest, MaskRequest
 from bitfleet.protocol.wire.topics import check_name
 

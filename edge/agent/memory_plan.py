@@ -5,7 +5,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.edge.agent.transient_files import fit_in_memory
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.system.cores import usable_cores

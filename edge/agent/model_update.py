@@ -27,7 +27,7 @@ from bitfleet.edge.storage.lifecycle import Lifecycle
 from bitfleet.edge.system.credit import has_surplus
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.backends import CPU
-from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.wire.messages import Cost, ModelOffer
 
 log = logging.getLogger(__name__)

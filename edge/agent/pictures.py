@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.common.threads import call_in_thread
@@ -34,7 +34,7 @@ from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.class_names import listed, same_names
-from bitfleet.protocol.costs.reading import USUAL_SIDES
+from bitfleet.protocol.costs.picture_price import USUAL_SIDES
 from bitfleet.protocol.model.architecture import Shape
 from bitfleet.protocol.wire.messages import NO_PICTURES, FrameCost
 

@@ -12,7 +12,7 @@ from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.inference.runtime import ModelSlot, Runtime
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.system.account import Account
-from bitfleet.protocol.costs.reading import USUAL_SIDES, reading_mj_at
+from bitfleet.protocol.costs.picture_price import USUAL_SIDES, reading_mj_at
 from bitfleet.protocol.wire.messages import Cost, FrameCost
 
 LOOK_EVERY_S: Final = 30.0

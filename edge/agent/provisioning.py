@@ -47,7 +47,7 @@ from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.storage.lifecycle import MEMBER, Lifecycle
 from bitfleet.edge.system.board import clock_is_unset, local_time
 from bitfleet.edge.system.waiting import Waiting
-from bitfleet.protocol.wire.enrolment import split_token
+from bitfleet.protocol.wire.membership import split_token
 from bitfleet.protocol.wire.signing import SigningKey
 
 log = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from typing import Self
 import urllib3
 
 from bitfleet.common.files.writing import close_to_others, write_atomic
-from bitfleet.common.heap import keep_small, release_memory
+from bitfleet.common.memory import keep_heap_small, release_memory
 from bitfleet.common.os_errors import describe
 from bitfleet.common.text import OneLine
 from bitfleet.common.urls import without_login
@@ -50,7 +50,7 @@ def serve(start: AgentStart, token: str | None = None, *, once: bool = False) ->
         JoinError, MembershipError, Revoked, TrustError: the user has to act.
         AlreadyRunning, OSError: the state folder is in use, or cannot be used.
     """
-    keep_small()  # before any thread starts: `release_memory` cannot shrink the end of a thread's own heap
+    keep_heap_small()  # before any thread starts: `release_memory` cannot shrink the end of a thread's own heap
     _log_to_stderr()
     notify(READY)  # early, because joining may take days and the rest of the boot waits for this
     if not limits_memory():

@@ -26,7 +26,7 @@ from bitfleet.edge.system.credit import Credit
 from bitfleet.edge.system.power.policy import Level
 from bitfleet.edge.system.waiting import Waiting
 from bitfleet.protocol.text import printable
-from bitfleet.protocol.wire.enrolment import TOKEN_MARK
+from bitfleet.protocol.wire.membership import TOKEN_MARK
 from bitfleet.protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, TELEMETRY_S, Cost, Telemetry
 from bitfleet.protocol.wire.spending import NO_BUDGET
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.edge.storage.temporary import remove_abandoned, temporary_folder
 from bitfleet.protocol.costs.training_memory import AGENT_BYTES
 

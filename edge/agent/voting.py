@@ -13,13 +13,11 @@ from bitfleet.protocol.codec.payload import Header
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.precision import UInt8
-from bitfleet.protocol.privacy import masked_sums, votes
-from bitfleet.protocol.privacy.masked_sums import MaskedSumsHeader
-from bitfleet.protocol.privacy.masked_update import mask
+from bitfleet.protocol.privacy import masked_payloads, votes
+from bitfleet.protocol.privacy.masked_payloads import MaskedSumsHeader, mask_votes, terms_of, terms_of_sums
 from bitfleet.protocol.privacy.masks import SEED_BYTES
 from bitfleet.protocol.privacy.sealing import LENGTHS, Origin, check_helper
-from bitfleet.protocol.privacy.terms import terms_of, terms_of_sums
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.tasks import content_of
@@ -39,15 +37,15 @@ def masked_vote(
     """
     header, drawn = _drawn(offer, update)
     origin = _origin(offer, offer.lane_bits, fleet, device, terms_of(offer, base))
-    return mask(header, drawn, offer.helpers, origin, key, urandom(SEED_BYTES * len(offer.helpers)))
+    return mask_votes(header, drawn, offer.helpers, origin, key, urandom(SEED_BYTES * len(offer.helpers)))
 
 
 def masked_sums_of(offer: Offer, payload: bytes, fleet: str, device: str, key: SigningKey) -> tuple[bytes, bytes]:
     """Like `masked_vote`, but for feature sums. `payload` holds the unmasked sums."""
     found, sums = feature_sums.read(payload)
     header = MaskedSumsHeader(found.backbone, found.source, found.inputs, len(offer.classes))
-    origin = _origin(offer, masked_sums.LANE_BITS, fleet, device, terms_of_sums(offer))
-    return masked_sums.mask(header, sums, offer.helpers, origin, key, urandom(SEED_BYTES * len(offer.helpers)))
+    origin = _origin(offer, masked_payloads.SUMS_LANE_BITS, fleet, device, terms_of_sums(offer))
+    return masked_payloads.mask_sums(header, sums, offer.helpers, origin, key, urandom(SEED_BYTES * len(offer.helpers)))
 
 
 def _origin(offer: Offer, lane_bits: int, fleet: str, device: str, terms: bytes) -> Origin:

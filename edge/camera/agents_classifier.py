@@ -45,7 +45,7 @@ def with_weights(
 
 
 def _for_real_features(own: PersonalClassifier, model: Model) -> Float64:
-    """Undo `protocol.classifier.site_file.for_stored_features`."""
+    """Undo `protocol.classifier.site.for_stored_features`."""
     layer_KJ = own.layer_KJ.astype(np.float64) / model.factor
     layer_KJ[:, -1] += layer_KJ[:, :-1].sum(axis=1) * model.scale.zero
     layer_KJ[:, :-1] /= model.scale.step

@@ -22,8 +22,7 @@ from bitfleet.protocol.classifier.confidence import UNKNOWN, fitted_scale, spans
 from bitfleet.protocol.classifier.feature_sums import FOLDS, Int64
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.classifier.linear import LinearClassifier, softmax
-from bitfleet.protocol.classifier.ridge import SHARPNESS, Dual, Float64
-from bitfleet.protocol.classifier.rows import Rows
+from bitfleet.protocol.classifier.ridge import SHARPNESS, Dual, Float64, Rows
 from bitfleet.protocol.classifier.site import Adapter
 from bitfleet.protocol.model.precision import Float32
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.datasets import captures
 from bitfleet.datasets.groups import Groups, groups_of
 from bitfleet.edge.camera import agents_classifier
@@ -28,10 +28,9 @@ from bitfleet.edge.camera.smoothing import SURE
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 from bitfleet.edge.system.processor_time import Timesheet
-from bitfleet.protocol.classifier import unknown
-from bitfleet.protocol.classifier.class_names import positions, simplified
+from bitfleet.protocol.classifier import confidence
+from bitfleet.protocol.classifier.class_names import is_left_unlabelled, positions, simplified
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, LinearClassifier, Predictions
-from bitfleet.protocol.classifier.unsorted import is_left_unlabelled
 from bitfleet.protocol.model.precision import Float32, UInt8
 from bitfleet.protocol.wire.spending import Use
 
@@ -68,7 +67,7 @@ class Knowledge:
     classifier: Classifier | None = None
     review: Review | None = None
     number: int = field(default_factory=count().__next__, init=False)
-    rule: unknown.Rule | None = None
+    rule: confidence.Rule | None = None
 
     def predict(self, outputs: Outputs, model: Model, min_confidence: float = SURE) -> Predictions:
         """Answer for one frame with a class of the `classifier`, which must exist."""
@@ -269,7 +268,7 @@ class Learner:
             classes = tuple(sorted({*names.outputs, *(names.title(each.answer) for each in own)} - {""}))
             if known.classifier is None and model.has_logits and question not in self._learned:
                 classifier = Classifier.of_model(names.outputs, model.factor)
-                known = replace(known, classifier=classifier, rule=unknown.parse(model.facts))
+                known = replace(known, classifier=classifier, rule=confidence.parse_unknown_rule(model.facts))
             is_same = (known.names, known.classes) == (names, classes)
             knowledge[question] = known if is_same else replace(known, names=names, classes=classes)
         self._lessons = lessons
@@ -327,7 +326,9 @@ class Learner:
         review = Review.of(classifier, pictures, titles, at_night, groups) if classifier else None
         if review is not None:
             self.history(question).add(review.accuracy, time.time())
-        rule = unknown.parse(model.facts | unknown.for_site(model.facts, _codes(model, x_NI)))
+        rule = confidence.parse_unknown_rule(
+            model.facts | confidence.regions_for_site(model.facts, _codes(model, x_NI))
+        )
         known = replace(self.of(question), classifier=classifier, review=review, rule=rule)
         self._knowledge = self._knowledge | {question: known}
         self._use_agents_classifier(model, question)
@@ -345,7 +346,7 @@ class Learner:
         outputs = known.names.outputs
         fleet = fleet_classifiers(self._lessons[question].held_out, outputs, model.facts)
         classifier = agents_classifier.with_weights(known.classifier, own, model, outputs, fleet)
-        rule = unknown.parse({**model.facts, **own.facts})
+        rule = confidence.parse_unknown_rule({**model.facts, **own.facts})
         self._knowledge = self._knowledge | {question: replace(known, classifier=classifier, rule=rule)}
 
     def _groups(self, some: Sequence[Picture]) -> Groups:

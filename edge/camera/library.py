@@ -1,6 +1,6 @@
 """The camera's pictures on disk. A label is the folder that a picture is in, and nothing else.
 
-A class folder's name includes its question (`protocol.classifier.questions`). Unlabelled pictures wait in the hidden
+A class folder's name includes its question (`protocol.classifier.class_names`). Unlabelled pictures wait in the hidden
 folder `.new`, which the agent skips, or in their question's folder there. File names start with a counter, because a
 board's clock may be wrong.
 """
@@ -22,9 +22,16 @@ from bitfleet.datasets import DataError
 from bitfleet.datasets.captures import FROM_CAMERA
 from bitfleet.datasets.class_folders import NEW_PICTURES, SYSTEM, by_class, files_below, is_picture, is_unlabelled
 from bitfleet.edge.settings.camera import SYSTEM_PREFIXES
-from bitfleet.protocol.classifier.class_names import composed, quoted, simplified, spelled_as
+from bitfleet.protocol.classifier.class_names import (
+    QUESTION_SEPARATOR,
+    composed,
+    qualified_name,
+    quoted,
+    simplified,
+    spelled_as,
+    split_question,
+)
 from bitfleet.protocol.classifier.confidence import UNKNOWN
-from bitfleet.protocol.classifier.questions import SEPARATOR, qualified, split
 from bitfleet.protocol.text import printable
 
 RESERVED: Final = frozenset({UNKNOWN, "unavailable"})
@@ -68,7 +75,7 @@ class Picture:
     @property
     def answer(self) -> str:
         """Its label, without the question."""
-        return split(self.label)[1]
+        return split_question(self.label)[1]
 
     @property
     def content(self) -> str:
@@ -129,7 +136,7 @@ class Library:
         except OSError:
             return None
         place, _, file = name.rpartition("/")
-        question = split(label)[0] if label else place.partition("/")[2]
+        question = split_question(label)[0] if label else place.partition("/")[2]
         counted = FROM_CAMERA.fullmatch(file)
         stamp = file if counted else sha256(os.fsencode(f"{name} {found.st_size} {found.st_mtime_ns}")).hexdigest()
         return Picture(name, label, question, found.st_size, stamp, int(counted[1]) if counted else 0, found.st_mtime)
@@ -291,7 +298,7 @@ class Library:
         """Return the label of the existing class with this name, or else a new one. Raises ValueError."""
         labels = {each.answer: each.label for each in self.labelled(question)}
         existing = spelled_as(answer, list(labels))
-        return labels[existing] if existing else qualified(self._spelling_of(question), class_name(answer))
+        return labels[existing] if existing else qualified_name(self._spelling_of(question), class_name(answer))
 
     def _spelling_of(self, question: str) -> str:
         """Spell a question as its pictures do."""
@@ -311,8 +318,10 @@ def class_name(typed: str) -> str:
         raise ValueError(f"A name must have 1 to {MAX_NAME} visible characters.")
     if "/" in name or "\\" in name or name.startswith("."):
         raise ValueError("A name becomes a folder, so it cannot contain a slash or start with a dot.")
-    if SEPARATOR in name:
-        raise ValueError(f"A name cannot contain {SEPARATOR!r}, which follows the question in a folder's name.")
+    if QUESTION_SEPARATOR in name:
+        raise ValueError(
+            f"A name cannot contain {QUESTION_SEPARATOR!r}, which follows the question in a folder's name."
+        )
     if name.lower() in RESERVED | SYSTEM or is_unlabelled(name):
         raise ValueError(f"The name {quoted(name)} is reserved. Choose another one.")
     return name

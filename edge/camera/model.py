@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 
 import numpy as np
 
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.edge.camera.names import FleetClasses
 from bitfleet.edge.camera.network import NETWORK_FOLDER
 from bitfleet.edge.camera.similarity import alike
@@ -28,11 +28,11 @@ from bitfleet.edge.storage.files import (
 )
 from bitfleet.edge.storage.held_out_files import read_if_intact
 from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.classifier.class_names import decode_same
 from bitfleet.protocol.classifier.confidence import factor_of
 from bitfleet.protocol.classifier.held_out import HeldOut
-from bitfleet.protocol.classifier.questions import decode_same
 from bitfleet.protocol.errors import ProtocolError
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Float32, UInt8
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class Model(FeatureModel):
     """A model file, which is not loaded until `load` or `share` is called.
 
     Attributes:
-        roots: how many features come before the layout; 0 if there is none (`protocol.model.pooling`).
+        roots: how many features come before the layout; 0 if there is none (`protocol.model.feature_layers`).
         alike: the distance up to which two pictures show the same (`similarity`).
         titles: the class name of each output; empty for an output without a class.
         factor: what the file's logits were multiplied by, to calibrate them (`protocol.classifier.confidence`).

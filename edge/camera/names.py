@@ -8,8 +8,7 @@ from pathlib import Path
 from threading import Lock
 
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.protocol.classifier.class_names import simplified
-from bitfleet.protocol.classifier.questions import REMOVED, qualified, question_of, split
+from bitfleet.protocol.classifier.class_names import REMOVED, qualified_name, question_of, simplified, split_question
 
 
 @dataclass(frozen=True)
@@ -40,7 +39,7 @@ class FleetClasses:
     Attributes:
         known: every name that the fleet has had for a class, in the order of the model's outputs.
         titles: the current name of each output.
-        same: as in `protocol.classifier.questions`.
+        same: as in `protocol.classifier.class_names`.
     """
 
     known: tuple[str, ...] = ()
@@ -49,16 +48,20 @@ class FleetClasses:
 
     @property
     def questions(self) -> list[str]:
-        return sorted({split(title)[0] for title in self.titles} - {""})
+        return sorted({split_question(title)[0] for title in self.titles} - {""})
 
     def names_for(self, question: str, corrections: Mapping[str, str]) -> Names:
         """An output answers a question if any of its names does. `corrections` is that of `Corrections`."""
         listed = [*enumerate(self.titles), *enumerate(self.known)]
         own = [(self.same.get(at, at), name) for at, name in listed if name and question_of(name) == question]
-        answers = {at: split(title)[1] for at, title in enumerate(self.titles) if title}
-        fixed = {at: corrections.get(qualified(question, answers[at]), answers[at]) for at, _ in own if at in answers}
-        current = {split(name)[1]: fixed.get(at, "") for at, name in reversed(own) if at in fixed or at == REMOVED}
-        first = {answers[at]: split(name)[1] for at, name in enumerate(self.known) if at in fixed}
+        answers = {at: split_question(title)[1] for at, title in enumerate(self.titles) if title}
+        fixed = {
+            at: corrections.get(qualified_name(question, answers[at]), answers[at]) for at, _ in own if at in answers
+        }
+        current = {
+            split_question(name)[1]: fixed.get(at, "") for at, name in reversed(own) if at in fixed or at == REMOVED
+        }
+        first = {answers[at]: split_question(name)[1] for at, name in enumerate(self.known) if at in fixed}
         outputs = tuple(fixed.get(at, "") for at in range(len(self.titles)))
         return Names(outputs, {simplified(name): title for name, title in current.items()} | current, first)
 
@@ -81,15 +84,15 @@ class Corrections:
         """Raises OSError."""
         with self._lock:
             earlier = [name for name, now in self.changed.items() if (question_of(name), now) == (question, old)]
-            self._store({**self.changed, **dict.fromkeys([*earlier, qualified(question, old)], new)})
+            self._store({**self.changed, **dict.fromkeys([*earlier, qualified_name(question, old)], new)})
 
     def tidy(self, fleet: FleetClasses, labels: Collection[str]) -> None:
         """Forget the classes that the fleet no longer has, and those that pictures are labelled with again."""
         with self._lock, suppress(OSError):
-            needed = {split(title)[1] for title in fleet.titles}
-            used = {qualified(question_of(label), split(label)[1]) for label in labels}
+            needed = {split_question(title)[1] for title in fleet.titles}
+            used = {qualified_name(question_of(label), split_question(label)[1]) for label in labels}
             changed = self.changed.items()
-            self._store({name: new for name, new in changed if split(name)[1] in needed and name not in used})
+            self._store({name: new for name, new in changed if split_question(name)[1] in needed and name not in used})
 
     def _store(self, changed: Mapping[str, str]) -> None:
         if changed != self.changed:

@@ -6,7 +6,7 @@ import numpy as np
 
 from bitfleet.protocol.classifier.feature_sums import Int64
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.networks import DEFAULT_NETWORK, pretrained_of
 

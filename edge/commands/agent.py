@@ -50,9 +50,9 @@ from bitfleet.edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOL
 from bitfleet.edge.storage.permissions import Access, access_to, require_access
 from bitfleet.edge.system.first_boot.boot_file import NAME
 from bitfleet.edge.system.first_boot.takeover import BOOT_FOLDERS, SETTINGS, find, take_over
-from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.plugins import Kind, codec_stages
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.membership import Identity
 
 COLOURS: Final = {Verdict.PASS: "green", Verdict.WARN: "yellow", Verdict.FAIL: "red"}
 

@@ -39,7 +39,7 @@ from bitfleet.edge.system.board import processor
 from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import board_of
-from bitfleet.protocol.costs.ranges import Span, predicted_range_ms
+from bitfleet.protocol.costs.cost_model import Span, predicted_range_ms
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import EnergySource
 

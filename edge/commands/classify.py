@@ -20,7 +20,7 @@ import typer
 
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
-from bitfleet.common.tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
+from bitfleet.common.text import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import VIDEOS
 from bitfleet.edge.commands.options import ConfigFile, Provider, StateDir, Threads
@@ -41,7 +41,7 @@ from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.protocol.classifier.class_names import is_number, positions
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.costs.backends import CPU
-from bitfleet.protocol.model.rung_names import typed_precision
+from bitfleet.protocol.model.rungs import typed_precision
 from bitfleet.protocol.text import printable
 from bitfleet.protocol.wire.spending import Use
 

@@ -11,11 +11,10 @@ from pathlib import Path
 from shlex import quote
 from typing import BinaryIO, Final
 
-from bitfleet.common.files.earlier import Notify
 from bitfleet.common.files.formats import CSV
-from bitfleet.common.files.outputs import check_output, check_output_folder, make_output_folder, open_output
+from bitfleet.common.files.outputs import Notify, check_output, check_output_folder, make_output_folder, open_output
 from bitfleet.common.spelling import spell
-from bitfleet.common.tables import csv_text, excel_note
+from bitfleet.common.text import csv_text, excel_note
 from bitfleet.datasets import DataError
 from bitfleet.datasets.captures import time_for_table
 from bitfleet.datasets.class_folders import HEAT_MAP_COMMENT, is_unlabelled
@@ -24,7 +23,7 @@ from bitfleet.edge.inference.answers import Answer, Skipped
 from bitfleet.edge.inference.heat_maps import HeatMapper, draw, read_for_drawing
 from bitfleet.edge.inference.session import Session, metadata
 from bitfleet.edge.inference.sorting import Sorter, has_fat_names, open_sorter, safe_name, tag_of
-from bitfleet.protocol.classifier.learned import LearnedFrom
+from bitfleet.protocol.classifier.metadata import LearnedFrom
 
 PASSED_OVER: Final = "passed over: not a picture"
 

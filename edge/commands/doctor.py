@@ -11,6 +11,7 @@ from typing import Final
 
 import psutil
 
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import progress_bar
@@ -18,7 +19,6 @@ from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.datasets.dataset import NoLabels
 from bitfleet.datasets.load import open_source
-from bitfleet.datasets.memory_limit import usable_memory_bytes
 from bitfleet.edge.agent.backends import fault_of
 from bitfleet.edge.agent.classes import awaited, open_question
 from bitfleet.edge.agent.pictures import awaits_labels
@@ -66,9 +66,9 @@ from bitfleet.edge.training.process import can_train, has_engine
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.class_names import listed, match
 from bitfleet.protocol.errors import LocalProtocolError
-from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.operators import operators
-from bitfleet.protocol.wire.identity import read_roster
+from bitfleet.protocol.wire.membership import read_roster
 
 MIN_INFERENCE_MEMORY_BYTES: Final = 128 * MEGABYTE
 MIN_TRAINING_MEMORY_BYTES: Final = 512 * MEGABYTE

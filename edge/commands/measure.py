@@ -99,7 +99,7 @@ def measure(
 
         bitfleet measure w8.onnx --json | jq .subjects
     """
-    from bitfleet.common.heap import keep_small  # noqa: PLC0415
+    from bitfleet.common.memory import keep_heap_small  # noqa: PLC0415
     from bitfleet.common.terminal import say  # noqa: PLC0415
     from bitfleet.edge.commands import measuring, measuring_ladder  # noqa: PLC0415 (`bitfleet classify` loads this module too)
     from bitfleet.edge.measure.answer import answer_of  # noqa: PLC0415
@@ -110,7 +110,7 @@ def measure(
             say("--plot and --markdown do not apply to --compare", label="warning", style="yellow", stderr=True)
         measuring.compare(*compare, json_file)
         return
-    keep_small()  # as the agent does; otherwise a model's peak of memory depends on those before it
+    keep_heap_small()  # as the agent does; otherwise a model's peak of memory depends on those before it
     measuring.check_targets(json_file, plot)
     measuring.check_pictures(data)
     settings = find_settings(config, state, data=data, meter=meter, provider=provider)

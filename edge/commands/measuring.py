@@ -45,7 +45,7 @@ from bitfleet.edge.measure.run import steps_of
 from bitfleet.edge.measure.subject import Facts, MeasureError, ModelFile, Subject, TrainingStep, models_in
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
-from bitfleet.protocol.model.rung_names import typed_precision
+from bitfleet.protocol.model.rungs import typed_precision
 
 USUAL: Final = Plan(baseline_s=15.0)
 QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=3.0)

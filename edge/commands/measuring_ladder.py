@@ -10,8 +10,7 @@ from typing import Final
 from bitfleet.common.files.cache import LADDERS, working_folder
 from bitfleet.common.os_errors import describe
 from bitfleet.common.progress import StepTimer
-from bitfleet.common.spinner import spinner_or_lines
-from bitfleet.common.terminal import console, say
+from bitfleet.common.terminal import console, say, spinner_or_lines
 from bitfleet.edge.connection.sharing import fleet_contact
 from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path
 from bitfleet.edge.measure.document import Limits

@@ -10,7 +10,7 @@ import typer
 from bitfleet.common.spelling import spell
 from bitfleet.edge.settings.finding import CONFIG_VARIABLE, STATE_VARIABLE
 from bitfleet.protocol.costs.backends import PROVIDERS
-from bitfleet.protocol.wire.token_kinds import is_placeholder, is_user_token
+from bitfleet.protocol.wire.membership import is_placeholder, is_user_token
 
 Sleep = Annotated[
     float | None,

@@ -25,7 +25,7 @@ from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config, default_device, default_state_dir
 from bitfleet.edge.storage.files import INSTALLED_STATE
 from bitfleet.protocol.errors import NeedsPerson
-from bitfleet.protocol.wire.enrolment import join_bytes, proof_bytes
+from bitfleet.protocol.wire.membership import join_bytes, proof_bytes
 from bitfleet.protocol.wire.signing import SigningKey
 
 TIMEOUT_S: Final = 15.0

@@ -39,9 +39,8 @@ from bitfleet.edge.connection.mqtt import (
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.protocol.errors import Refusal, RemoteProtocolError
 from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES
-from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, only, open_envelope, seal
+from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, admit, only, open_envelope, seal
 from bitfleet.protocol.wire.messages import Birth, Message, RoundState, ServerState, State, Status, Telemetry
-from bitfleet.protocol.wire.replay import admit
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 from bitfleet.protocol.wire.topics import Topics
 

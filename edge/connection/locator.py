@@ -34,7 +34,7 @@ from bitfleet.edge.connection.membership import Membership
 from bitfleet.edge.connection.trust import Trust
 from bitfleet.edge.settings.config import Config
 from bitfleet.protocol.errors import RemoteProtocolError
-from bitfleet.protocol.wire.locating import (
+from bitfleet.protocol.wire.membership import (
     BEACON_PORT,
     CHALLENGE_BYTES,
     MAX_BEACON_BYTES,

@@ -19,7 +19,7 @@ import urllib3
 
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.protocol.errors import NeedsPerson
-from bitfleet.protocol.wire.enrolment import fingerprint
+from bitfleet.protocol.wire.membership import fingerprint
 
 if TYPE_CHECKING:
     from bitfleet.edge.connection.certificates import Certificate, PrivateKey

@@ -21,9 +21,8 @@ from bitfleet.edge.system.stopwatch import NS_PER_MS
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.classifier.class_names import match, positions, same_names
 from bitfleet.protocol.classifier.confidence import UNKNOWN
-from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, LinearClassifier
-from bitfleet.protocol.classifier.test_labels import NO_CLASS
-from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.classifier.linear import NO_CLASS, UNKNOWN_ANSWER, LinearClassifier
+from bitfleet.protocol.model.rungs import with_pixels
 
 NamesOf = Callable[[int], tuple[str, ...] | None]
 """Returns the class names for a given number of classes, or None if they are unknown."""

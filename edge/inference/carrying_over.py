@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 
 from bitfleet.edge.inference.session import PersonalClassifier
-from bitfleet.protocol.classifier import regions, site_file, unknown
+from bitfleet.protocol.classifier import confidence, regions, site
 from bitfleet.protocol.classifier.confidence import factor_of
 from bitfleet.protocol.classifier.linear import LinearClassifier
 from bitfleet.protocol.classifier.metadata import facts_in
@@ -16,7 +16,7 @@ def keep_unchanged(own: PersonalClassifier, old_file: bytes, new_file: bytes) ->
     old_facts = facts_in(old_file)
     if not _have_same_features(old_facts, facts_in(new_file), "class_names"):
         return None
-    return replace(own, facts={**unknown.entries(old_facts), **own.facts}, is_provisional=True)
+    return replace(own, facts={**confidence.unknown_entries(old_facts), **own.facts}, is_provisional=True)
 
 
 def _have_same_features(old_facts: dict[str, str], new_facts: dict[str, str], *more_keys: str) -> bool:
@@ -38,9 +38,9 @@ def carry_over(own: PersonalClassifier, old_file: bytes, new_file: bytes) -> Per
     labels_K = own.labels_K[is_kept_K]
     change_KJ = own.layer_KJ[is_kept_K] - LinearClassifier.from_file(old_file).layer_OJ[labels_K]
     layer_KJ = new.layer_OJ[labels_K] + change_KJ * factor_of(new_facts) / factor_of(old_facts)
-    facts = {key: own.facts[key] for key in (site_file.LEARNED_FROM, site_file.DEVICE) if key in own.facts}
-    of_site = unknown.regions_in(own.facts)[len(unknown.regions_in(old_facts)) :]
+    facts = {key: own.facts[key] for key in (site.DEVICE_LEARNED_FROM, site.DEVICE_KEY) if key in own.facts}
+    of_site = confidence.regions_in(own.facts)[len(confidence.regions_in(old_facts)) :]
     if of_site and new.unknown is not None:
-        facts[regions.KEY] = regions.encode([*unknown.regions_in(new_facts), *of_site])
-    stored_KJ = site_file.rounded_as_in_file(layer_KJ)
+        facts[regions.REGIONS_KEY] = regions.encode_regions([*confidence.regions_in(new_facts), *of_site])
+    stored_KJ = site.rounded_as_in_file(layer_KJ)
     return replace(own, labels_K=labels_K, layer_KJ=stored_KJ, facts=facts, is_provisional=True)

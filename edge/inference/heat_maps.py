@@ -34,12 +34,11 @@ from bitfleet.edge.inference.session import (
 from bitfleet.edge.inference.sources import Read
 from bitfleet.protocol.classifier.linear import LinearClassifier
 from bitfleet.protocol.model.architecture import InputShape, Kind, Layer, Shape, crop_of, levels_of
-from bitfleet.protocol.model.pooling import cell_weights, cells
+from bitfleet.protocol.model.feature_layers import Transformer, cell_weights, cells
 from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.model.rungs import parse_rung, precision_of
-from bitfleet.protocol.model.transformer import Transformer
 from bitfleet.protocol.operators import onnx_file
-from bitfleet.protocol.operators.scan import with_last_values
+from bitfleet.protocol.operators.onnx_file import with_last_values
 
 Values = npt.NDArray[np.float64]
 

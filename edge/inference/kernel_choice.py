@@ -17,7 +17,7 @@ from zlib import crc32
 
 import numpy as np
 
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.edge.inference.session import INPUT_NAME, ModelRefused, Pictures, runtime, runtime_errors, session_of
 from bitfleet.edge.storage.files import write_public
 from bitfleet.edge.storage.permissions import CHOICES_FILE

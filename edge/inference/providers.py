@@ -21,9 +21,7 @@ from bitfleet.edge.inference.session import INPUT_NAME, OUTPUT_NAME, Pictures, r
 from bitfleet.protocol.costs.backends import CPU
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.operators import onnx_file
-from bitfleet.protocol.targets import Form, Inexpressible, rewritten
-from bitfleet.protocol.targets.exact_file import ExactFile
-from bitfleet.protocol.targets.forms import FEATURES, IR_VERSION, OPSET
+from bitfleet.protocol.targets import FEATURES, IR_VERSION, OPSET, ExactFile, Form, Inexpressible, rewritten
 
 TOLERANCE: Final = 0.1
 """The relative distance up to which features agree. Those of two different photographs are about 0.3 apart."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.common.spelling import spell
 from bitfleet.edge.inference.session import (
     PERSONAL_SUFFIX,

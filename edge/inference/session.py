@@ -17,9 +17,9 @@ import numpy.typing as npt
 
 from bitfleet.common.files.arrays import DamagedArrays, pack_arrays, read_arrays
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.protocol import networks, operators
-from bitfleet.protocol.classifier import site_file, unknown
+from bitfleet.protocol.classifier import confidence, site
 from bitfleet.protocol.classifier.metadata import facts_in, parse_class_names, without_prefix
 from bitfleet.protocol.errors import ExpectedError, ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
@@ -92,17 +92,17 @@ class PersonalClassifier:
     @property
     def has_guesses(self) -> bool:
         """Whether it has learned from unlabelled pictures."""
-        return self.facts.get(site_file.LEARNED_FROM) == site_file.Source.GUESSES
+        return self.facts.get(site.DEVICE_LEARNED_FROM) == site.Source.GUESSES
 
     @property
     def changes_answers(self) -> bool:
-        return bool(len(self.labels_K) or unknown.entries(self.facts))
+        return bool(len(self.labels_K) or confidence.unknown_entries(self.facts))
 
     def in_file(self, model: bytes) -> bytes:
         """Return the common file with this classifier. Raises Unsupported if that has no 8-bit classifier."""
         if not self.changes_answers:
             return model
-        return site_file.with_classifier(model, self.labels_K, self.layer_KJ, self.facts)
+        return site.with_classifier(model, self.labels_K, self.layer_KJ, self.facts)
 
     def replace_in(self, logits_NC: Float32, stored: npt.NDArray[Any]) -> None:
         """Overwrite the model's logits with this classifier's."""
@@ -153,7 +153,7 @@ class Session:
     class_names: tuple[str, ...] | None = None
     """The class names in the file, in logit order. A logit with an empty or missing name has no class."""
     personal: PersonalClassifier | None = None
-    centres: unknown.Rule | None = None
+    centres: confidence.Rule | None = None
 
     @property
     def has_features(self) -> bool:
@@ -162,7 +162,7 @@ class Session:
     def personalized(self, personal: PersonalClassifier | None) -> Self:
         """Change the classifier without loading the file again. Requires `has_features`."""
         facts = {**metadata(self.native), **(personal.facts if personal else {})}
-        return replace(self, personal=personal, centres=unknown.parse(facts))
+        return replace(self, personal=personal, centres=confidence.parse_unknown_rule(facts))
 
     def infer(self, pictures_NCHW: Pictures) -> Float32:
         """Logits float32[N, classes] of uint8 pictures in the network's (C, H, W).
@@ -203,7 +203,7 @@ def with_features(model: bytes, personal: PersonalClassifier | None = None) -> b
     """Make the features an output of a model file, if a personal classifier or the test for `unknown` reads them."""
     with suppress(ValueError, LookupError, ModelRefused):  # ONNX Runtime gives the better message
         facts = facts_in(model)
-        if "target" not in facts and (personal is not None or unknown.parse(facts) is not None):
+        if "target" not in facts and (personal is not None or confidence.parse_unknown_rule(facts) is not None):
             network, precision = identify(facts)
             name = personal.reads if personal else network.at(precision).layers[-1].inputs[0]
             return onnx_file.with_activations(model, name, precision)

@@ -36,8 +36,16 @@ from bitfleet.edge.inference.sort_record import Entry, SortRecord, State, folded
 from bitfleet.edge.inference.sorted_layout import SortedLayout, station_folders
 from bitfleet.edge.inference.sources import Item, Source, examples_below, stored
 from bitfleet.edge.storage.copies import copy_atomic, is_cut_short
-from bitfleet.protocol.classifier.class_names import class_key, is_text, listed, quoted, simplified, spelled_as
-from bitfleet.protocol.classifier.unsorted import is_camera_folder, is_unsorted
+from bitfleet.protocol.classifier.class_names import (
+    class_key,
+    is_camera_folder,
+    is_text,
+    is_unsorted,
+    listed,
+    quoted,
+    simplified,
+    spelled_as,
+)
 
 MAX_STEM_BYTES: Final = 200
 """A name may have 255 bytes. The rest is for a tag and a suffix."""

@@ -30,8 +30,8 @@ from bitfleet.edge.measure.subject import Kind
 from bitfleet.edge.storage import shared_file
 from bitfleet.edge.storage.permissions import HISTORY_FILE
 from bitfleet.protocol.costs.backends import CPU
+from bitfleet.protocol.costs.cost_model import at_any_size
 from bitfleet.protocol.costs.picture_price import scale_timing
-from bitfleet.protocol.costs.speed import at_any_size
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.operators.provenance import FOREIGN

@@ -19,8 +19,8 @@ from bitfleet.edge.measure.subject import MeasureError
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import has_digest
 from bitfleet.edge.storage.public import FleetContact
+from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.day import PART_NAMES, Day, Part
-from bitfleet.protocol.costs.inference import Source, daily_j
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.ladder import PATH, SIGNATURE_HEADER, LadderListing, PlannedPart, TimingFile, decode_listing

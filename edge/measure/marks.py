@@ -8,8 +8,8 @@ from bitfleet.edge.measure.document import Limits, Measured
 from bitfleet.edge.measure.per_call import CallEnergy, Latency
 from bitfleet.edge.measure.subject import Kind
 from bitfleet.protocol.costs import limits as limits_module
+from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.day import Day, Part
-from bitfleet.protocol.costs.inference import Source, daily_j
 from bitfleet.protocol.costs.limits import ENERGY, LATENCY
 from bitfleet.protocol.wire.messages import EnergySource
 

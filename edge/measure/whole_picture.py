@@ -12,8 +12,8 @@ from bitfleet.edge.measure.pictures import picture_files
 from bitfleet.edge.measure.reading import time_reading
 from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.system.stopwatch import MS_PER_S
+from bitfleet.protocol.costs.cost_model import daily_j
 from bitfleet.protocol.costs.day import Day, Part
-from bitfleet.protocol.costs.inference import daily_j
 from bitfleet.protocol.costs.picture_price import READING_DOMINATES
 
 

@@ -13,17 +13,16 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from bitfleet.common.files.settings_files import read_settings_bytes
 from bitfleet.common.hours import Hours
 from bitfleet.common.spelling import spell
-from bitfleet.common.text_files import NotText, toml_of
+from bitfleet.common.text_files import NotText, read_settings_bytes, toml_of
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.settings.checks import Checks, ConfigError, checked, flag, integer, real, words
 from bitfleet.edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
 from bitfleet.protocol.costs.backends import PROVIDERS
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, USUAL_INFERENCES, Budget
 from bitfleet.protocol.errors import LocalProtocolError
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.topics import check_name
 
 GIGABYTE: Final = 1 << 30

@@ -23,9 +23,8 @@ from bitfleet.edge.storage.lifecycle import MEMBER, Lifecycle, check_move
 from bitfleet.protocol.costs.picture_price import BookedPrice
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.stored import from_stored
-from bitfleet.protocol.wire.envelope import Stamp
+from bitfleet.protocol.wire.envelope import Seen, Stamp
 from bitfleet.protocol.wire.messages import Backend, Cost, FrameCost, Offer, StageResult
-from bitfleet.protocol.wire.replay import Seen
 from bitfleet.protocol.wire.schema import from_map, to_map
 
 

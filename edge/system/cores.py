@@ -6,7 +6,7 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from bitfleet.datasets.memory_limit import control_groups, usable_memory_bytes
+from bitfleet.common.memory import control_groups, usable_memory_bytes
 from bitfleet.edge.system.board import read_temperature_c
 
 MOST_THREADS: Final = 16

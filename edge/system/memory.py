@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 
 MEGABYTE: Final = 1 << 20
 KILOBYTE: Final = 1 << 10

@@ -14,8 +14,8 @@ import numpy as np
 from bitfleet.edge.training.session import Learner
 from bitfleet.edge.training.task import TrainerError, Work
 from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.method import trained_part
 from bitfleet.protocol.model.precision import Float32
-from bitfleet.protocol.model.trained_weights import trained_part
 
 STEPS: Final = 6
 MOST_LOSS_ERROR: Final = 0.1

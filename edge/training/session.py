@@ -31,9 +31,8 @@ from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier.feature_sums import HELD_OUT_FOLDS, fold_of
 from bitfleet.protocol.costs.training_memory import MEASURE_BATCH
 from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Norm, Tensors
-from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.method import Method, trained_network, trained_part
 from bitfleet.protocol.model.precision import Float32, parse_several
-from bitfleet.protocol.model.trained_weights import trained_network, trained_part
 
 LONGEST_GRADIENT: Final = 10.0
 """The gradient norm limit with stored moments, which unlike batch statistics do not damp growing weights.

@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol, TextIO, TypeVar
 import numpy as np
 
 from bitfleet.common.files.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.datasets import DataError, Dataset
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.training.stored_tensors import StoredTensors

@@ -14,9 +14,9 @@ from bitfleet.export.commands.console import JsonOption, WeightsOption, save, sh
 from bitfleet.export.pictures import load_pictures
 from bitfleet.export.weights import Weights, load_weights, weights_file
 from bitfleet.protocol.model.architecture import Architecture, Tensors
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Precision, join
-from bitfleet.protocol.model.rung_names import typed_precision
+from bitfleet.protocol.model.rungs import typed_precision
 
 
 def calibration_pictures(source: Path | None, network: Architecture) -> UInt8 | None:

@@ -20,7 +20,7 @@ from bitfleet.export.usage import read_class_names
 from bitfleet.export.writer import parse, read_metadata
 from bitfleet.protocol.classifier import regions
 from bitfleet.protocol.classifier.confidence import CENTRES
-from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.operators.provenance import has_changed_graph
@@ -110,7 +110,7 @@ def _figure_text(figure: Figure | None, unit: str, needs: str = "--measured") ->
 
 
 def _abridged(name: str, value: str) -> str:
-    return f"{len(value):,} characters of data; --json prints them" if name in {CENTRES, regions.KEY} else value
+    return f"{len(value):,} characters of data; --json prints them" if name in {CENTRES, regions.REGIONS_KEY} else value
 
 
 def _millions(count: int) -> str:

@@ -40,7 +40,7 @@ from bitfleet.export.weights import Weights, load_weights
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.nested import Nested, require_nestable
 from bitfleet.protocol.model.precision import Precision, join, parse_several
-from bitfleet.protocol.model.rung_names import typed_precision
+from bitfleet.protocol.model.rungs import typed_precision
 from bitfleet.protocol.operators.mending import mended
 from bitfleet.protocol.wire.signing import SigningKey
 

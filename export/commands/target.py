@@ -8,7 +8,7 @@ import typer
 
 from bitfleet.common.files.outputs import make_parent_folder, write_outputs
 from bitfleet.common.terminal import progress_bar, say_note
-from bitfleet.protocol.targets.forms import TARGETS
+from bitfleet.protocol.targets import TARGETS
 
 
 def _known(target: str) -> str:

@@ -23,7 +23,7 @@ from bitfleet.protocol.model.architecture import Architecture, Role, Shape, Tens
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32, Float32
 from bitfleet.protocol.networks import resnet18
-from bitfleet.protocol.networks.builder import CLASSIFIER
+from bitfleet.protocol.networks.spec import CLASSIFIER
 
 SEED: Final = 0
 """A fixed seed for new classifiers makes the output reproducible."""

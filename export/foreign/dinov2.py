@@ -13,9 +13,9 @@ from bitfleet.export.foreign.preprocess import Preprocessing
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.architecture import INPUT_STEP, Role, Shape, Tensors
+from bitfleet.protocol.model.feature_layers import POSITIONS, TRANSFORMER_BLOCKS, Transformer
 from bitfleet.protocol.model.initial import INITIAL_REACH
 from bitfleet.protocol.model.precision import FP32, Float32
-from bitfleet.protocol.model.transformer import BLOCKS, POSITIONS, Transformer
 from bitfleet.protocol.networks.dinov2 import CHANNELS, DINOV2
 
 FIRST_TENSOR: Final = "embeddings.cls_token"
@@ -30,14 +30,14 @@ def adopt_dinov2(arrays: Arrays, preprocessing: Preprocessing, input_shape: Shap
         table = DINOV2.family(width=width, input_shape=input_shape, classes=classes)
     except RemoteProtocolError as error:
         raise ExportError(str(error)) from error
-    if f"encoder.layer.{BLOCKS}.norm1.weight" in arrays or "embeddings.register_tokens" in arrays:
-        raise ExportError(f"expected a DINOv2 with {BLOCKS} blocks and no registers")
+    if f"encoder.layer.{TRANSFORMER_BLOCKS}.norm1.weight" in arrays or "embeddings.register_tokens" in arrays:
+        raise ExportError(f"expected a DINOv2 with {TRANSFORMER_BLOCKS} blocks and no registers")
     row = table.layers[0]
     assert isinstance(row, Transformer)
     tensors = {spec.name: np.zeros(spec.shape, np.float32) for spec in table.tensors(FP32)}
     importer = _Importer(arrays, row, row.split_weight(tensors[f"{row.name}.{Role.WEIGHT}"]))
     importer.copy_embeddings(preprocessing)
-    for block in range(BLOCKS):
+    for block in range(TRANSFORMER_BLOCKS):
         importer.copy_block(block)
     importer.copy_last_norm()
     return Weights(table, (FP32,), tensors)

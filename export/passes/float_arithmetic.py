@@ -7,7 +7,7 @@ from bitfleet.export.graph import FoldedFloat, Graph
 from bitfleet.export.passes.pieces import by_cell, flat, group_norm, grouped_window, prelu, window
 from bitfleet.export.writer import PICTURES, Writer, valid_file, value_name
 from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, Kind, Layer
-from bitfleet.protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.feature_layers import cell_weights
 
 
 def float_arithmetic(graph: Graph[FoldedFloat]) -> ModelProto:

@@ -32,9 +32,8 @@ from bitfleet.export.passes.pieces import by_cell, exact_sums, flat, group_norm,
 from bitfleet.export.passes.transformer import write_transformer
 from bitfleet.export.writer import Writer, check_valid, pack_weights, serialize, valid_file, value_name
 from bitfleet.protocol.model.architecture import Kind, Layer
-from bitfleet.protocol.model.grids import grid_of
-from bitfleet.protocol.model.pooling import cells
-from bitfleet.protocol.model.transformer import Transformer
+from bitfleet.protocol.model.feature_layers import Transformer, cells
+from bitfleet.protocol.model.weights import grid_of
 from bitfleet.protocol.operators.mending import weight_zeros
 
 

@@ -13,9 +13,9 @@ from onnx import NodeProto, TensorProto, helper
 
 from bitfleet.export.positions import resize_positions
 from bitfleet.export.writer import Writer
+from bitfleet.protocol.model.feature_layers import LAYER_NORM_EPSILON, TRANSFORMER_BLOCKS, Transformer
 from bitfleet.protocol.model.initial import INITIAL_REACH
 from bitfleet.protocol.model.precision import MAX_WEIGHT_CODE, MIN_STEP, Float32, quantize_weight
-from bitfleet.protocol.model.transformer import BLOCKS, EPSILON, Transformer
 
 
 def write_transformer(writer: Writer, row: Transformer, weight: Float32, pictures: str) -> str:
@@ -39,7 +39,7 @@ class _Body:
 
     def write_features(self, picture: str) -> str:
         x = self._embed(picture)
-        for block in range(BLOCKS):
+        for block in range(TRANSFORMER_BLOCKS):
             joined = self._linear(f"{block}.qkv", self._normalise(f"{block}.norm1", x))
             x = self._node("Add", x, self._linear(f"{block}.projection", self._attend(joined)))
             expanded = self._linear(f"{block}.expansion", self._normalise(f"{block}.norm2", x))
@@ -66,7 +66,7 @@ class _Body:
         return self._reshape(self._node("Transpose", mixed, perm=[1, 0, 2]), self._tokens, -1)
 
     def _normalise(self, name: str, x: str) -> str:
-        return self._node("LayerNormalization", x, *self._weight_and_bias(name), epsilon=EPSILON)
+        return self._node("LayerNormalization", x, *self._weight_and_bias(name), epsilon=LAYER_NORM_EPSILON)
 
     def _linear(self, name: str, x: str) -> str:
         """ONNX Runtime fuses these nodes into one."""

@@ -10,9 +10,9 @@ import numpy as np
 from bitfleet.export.arithmetic import UInt8
 from bitfleet.export.positions import resize_positions
 from bitfleet.export.reference.windows import Values, patches
+from bitfleet.protocol.model.feature_layers import LAYER_NORM_EPSILON, TRANSFORMER_BLOCKS, Transformer
 from bitfleet.protocol.model.initial import INITIAL_REACH
 from bitfleet.protocol.model.precision import Float32
-from bitfleet.protocol.model.transformer import BLOCKS, EPSILON, Transformer
 
 
 def transformer_features(row: Transformer, weight: Float32, picture_CHW: UInt8) -> Float32:
@@ -24,12 +24,14 @@ def transformer_features(row: Transformer, weight: Float32, picture_CHW: UInt8) 
         return x_TC @ parameters[f"{name}.weight"].reshape(len(bias_O), -1).T + bias_O
 
     def normalise(name: str, x_TC: Values) -> Values:
-        normal_TC = (x_TC - x_TC.mean(axis=1, keepdims=True)) / np.sqrt(x_TC.var(axis=1, keepdims=True) + EPSILON)
+        normal_TC = (x_TC - x_TC.mean(axis=1, keepdims=True)) / np.sqrt(
+            x_TC.var(axis=1, keepdims=True) + LAYER_NORM_EPSILON
+        )
         return normal_TC * parameters[f"{name}.weight"] + parameters[f"{name}.bias"]
 
     x_TC = linear("patches", patches(row, picture_CHW[None].astype(np.float32))[0, 0])
     x_TC = np.vstack([parameters["class_token"], x_TC + resize_positions(parameters["positions"], row.grid)])
-    for block in range(BLOCKS):
+    for block in range(TRANSFORMER_BLOCKS):
         joined = linear(f"{block}.qkv", normalise(f"{block}.norm1", x_TC))
         x_TC += linear(f"{block}.projection", _attend(joined, row.heads))
         expanded = linear(f"{block}.expansion", normalise(f"{block}.norm2", x_TC))

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from numpy.lib.stride_tricks import sliding_window_view
 
 from bitfleet.protocol.model.architecture import Kind, Layer
-from bitfleet.protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.feature_layers import cell_weights
 
 Values = npt.NDArray[Any]
 

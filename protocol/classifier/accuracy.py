@@ -1,9 +1,10 @@
-"""A model's accuracy, overall and per class, and the classes it confuses."""
+"""A model's accuracy, overall and per class, the classes it confuses, and how far the figure can be trusted."""
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import sqrt
+from statistics import median
 from typing import Final, Self
 
 from bitfleet.protocol.classifier.class_names import quoted
@@ -19,7 +20,7 @@ ALIKE: Final = 0.15
 """The correlation between the results of two pictures of one object. This much was seen among meters."""
 ALIKE_IN_A_DAY: Final = 0.4
 """The same for one day, as seen at a camera trap, where a day often shows a single animal."""
-_Z: Final = 1.645
+RANGE_SIGMAS: Final = 1.645
 """A range of this many standard errors is right nine times out of ten."""
 
 
@@ -94,7 +95,7 @@ class Claim:
     def range(self) -> tuple[float, float]:
         """Wilson's score interval."""
         p = self.accuracy
-        extra = _Z**2 / self.worth
+        extra = RANGE_SIGMAS**2 / self.worth
         middle = p + extra / 2
         half = sqrt(extra * (p * (1 - p) + extra / 4))
         return max(0.0, (middle - half) / (1 + extra)), min(1.0, (middle + half) / (1 + extra))
@@ -117,3 +118,20 @@ def _of_class(name: str, found: Counter[str]) -> ClassAccuracy:
     wrong = Counter({answer: count for answer, count in found.items() if answer != name and count})
     (taken_for, confused), *_ = wrong.most_common(1) or [("", 0)]
     return ClassAccuracy(name, found.total(), found[name], taken_for, confused)
+
+
+# --- Too few pictures ---
+# Cross-validation cannot be trusted if holding back a day or an object removes much of a small class.
+
+LEAST_PER_CLASS: Final = 10
+"""With five pictures a class, it gave 18 % for a camera trap's model that was right 60 % of the time."""
+TOO_FEW: Final = "as there are too few pictures"
+TOO_FEW_ADVICE: Final = f"To measure it, each class needs about {LEAST_PER_CLASS} pictures, of several days or objects."
+
+
+def are_too_few(pictures_K: Iterable[int]) -> bool:
+    """Judge by the median class, so that neither one rare class nor one common class decides.
+
+    `pictures_K` counts those that can be cross-validated, so it is 0 for a class that is all in one fold.
+    """
+    return median(list(pictures_K) or [0]) < LEAST_PER_CLASS

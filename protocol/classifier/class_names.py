@@ -1,5 +1,6 @@
-"""Which class names are the same: within one source (`class_key`), and between a device and its fleet (`match`).
+"""Class names: which are the same, which question each answers, and which are no class at all.
 
+`class_key` compares names within one source, and `match` those of a device and its fleet.
 People type folder names by hand, on different systems. Names that differ only in case, accent encoding, spaces or
 leading zeros match automatically (SPEC.md, BF-106). A person must resolve all others, because a wrong label would
 corrupt the weights.
@@ -7,7 +8,7 @@ corrupt the weights.
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
@@ -181,7 +182,7 @@ def class_list_error(names: Sequence[str], classes: int, *, spare: bool = False)
 
 
 @lru_cache(maxsize=256)
-def question(found: tuple[str, ...], fleet: tuple[str, ...]) -> str:
+def ask_about_unknown(found: tuple[str, ...], fleet: tuple[str, ...]) -> str:
     """Word a question about the device's unknown class names. Return an empty string if there are none."""
     unknown = match(found, fleet).unknown
     if not unknown:
@@ -227,3 +228,113 @@ def listed(names: Sequence[str], most: int = 12) -> str:
 def _span(names: Iterable[str]) -> str:
     numbers = sorted(int(name) for name in names if is_number(name))
     return f"{numbers[0]} to {numbers[-1]}"
+
+
+# --- Questions ---
+# Questions, which are sets of classes that exclude each other (BF-170).
+#
+# A class named `gate = open` is an answer to the question `gate`. All other classes answer the unnamed question. The
+# fleet solves one column for each class anyway, so a question's classifier is a selection of columns.
+
+QUESTION_SEPARATOR: Final = " = "
+"""Every file system allows it in a folder's name."""
+SAME_CLASSES: Final = "same_classes"
+"""The key in a model file's metadata that says which outputs were merged into others, or removed."""
+REMOVED: Final = -1
+
+
+def qualified_name(question: str, answer: str) -> str:
+    return f"{question}{QUESTION_SEPARATOR}{answer}" if question and answer else answer
+
+
+def split_question(name: str) -> tuple[str, str]:
+    """Return the question and the answer in a class name."""
+    question, _, answer = name.partition(QUESTION_SEPARATOR)
+    return (question, answer) if question and answer else ("", name)
+
+
+def question_of(name: str) -> str:
+    """Return a class's question, in a form that is the same for all its spellings."""
+    return simplified(split_question(name)[0])
+
+
+def labels_by_question(names: Sequence[str]) -> list[list[int]]:
+    """Group the positions in a class list."""
+    found: dict[str, list[int]] = {}
+    for label, name in enumerate(names):
+        found.setdefault(question_of(name), []).append(label)
+    return list(found.values())
+
+
+def encode_same(same: Mapping[int, int]) -> dict[str, str]:
+    """Return the metadata that maps positions to those of their classes, or to `REMOVED`."""
+    return {SAME_CLASSES: " ".join(f"{at}:{to}" for at, to in sorted(same.items()))} if same else {}
+
+
+def decode_same(facts: Mapping[str, str]) -> dict[int, int]:
+    """Undo `encode_same`. Empty if the metadata is unusable."""
+    try:
+        return {int(at): int(to) for at, to in (pair.split(":") for pair in facts.get(SAME_CLASSES, "").split())}
+    except ValueError:
+        return {}
+
+
+# --- Folders of unsorted pictures ---
+# The usual names for a folder of pictures that nobody has labelled yet, and the names that cameras give theirs.
+#
+# As a class, such a folder would take pictures from all others. But `unsorted` may also be a kind of waste, and `inbox`
+# a place, so these names are classes in a fleet that has them already, or whose operator adds them.
+#
+# A name such as `100GEDSC` or `100_EURO` is ambiguous. It is a class only among the first classes of a fleet or model.
+# One that has classes without it may have left it out, so the list of known cameras can change without adding a class.
+
+_VERBS: Final = "sort|label|classify|categori[sz]e|tag|review|check|annotate"
+_PARTICIPLES: Final = "sorted|labell?ed|classified|categori[sz]ed|tagged|reviewed|annotated"
+_NOUNS: Final = "pictures|pics|photos|images"
+_UNSORTED_NAMES: Final = (
+    "inbox|todo|newfolder|untitledfolder",
+    f"(to|needs)({_VERBS})",
+    f"(un|not|notyet|tobe)({_PARTICIPLES})",
+    f"({_VERBS})(me|later)",
+    f"new({_NOUNS})",
+)
+_UNSORTED: Final = re.compile(f"({_NOUNS})?({'|'.join(_UNSORTED_NAMES)})({_NOUNS})?")
+CARD_FOLDER: Final = "dcim"
+_NUMBERED: Final = re.compile(r"[1-9]\d\d[A-Z_][0-9A-Z_]{4}")
+"""The folders inside it, such as `100MEDIA` and `101_BTCF`, by the Design rule for Camera File system (DCF)."""
+_MAKER_ENDINGS: Final = (
+    "MEDIA|PHOTO|IMAGE|MOVIE|VIDEO|DSCIM|SHARE|CLOUD",
+    "ANDRO|APPLE|CANON|CASIO|GOPRO|KODAK|LEICA|MSDCF|NIKON|OLYMP|OMSYS|PENTX|RICOH|SANYO|SIGMA|_FUJI|_PANA",
+    "CUDDE|HUNTI|RECNX|STLTH|SPYPT|_BTCF|_WSCT|[A-Z_]{2}CAM|WGICM",  # trail cameras
+    r"EK\d{3}|EOS\w\w|D\d{4}|N[CDZ][\dDZ_][\d_]{2}|_\d{4}",  # a model's number, or a date
+)
+_OF_MAKER: Final = re.compile(rf"[1-9]\d\d({'|'.join(_MAKER_ENDINGS)})")
+"""Those that cameras are known to make. Classes such as `100_EURO` and `500GRAMS` follow the rule too."""
+
+
+def is_camera_folder(name: str) -> bool:
+    """Whether a camera may have made it. That is enough for a subfolder, but not to give up a class."""
+    return _is_on_card(name, _NUMBERED)
+
+
+def _is_on_card(name: str, numbered: re.Pattern[str]) -> bool:
+    """Also matches the copies that file managers make, such as `DCIM 2` and `100MEDIA (1)`."""
+    original = re.sub(r"[ _-]+\(?\d+\)?$", "", name)
+    return original.lower() == CARD_FOLDER or any(map(numbered.fullmatch, (name, original)))
+
+
+def is_unsorted(name: str) -> bool:
+    """Only letters count, so that `_To-Sort`, `00 inbox` and `New folder (2)` match too."""
+    letters = "".join(filter(str.isalpha, simplified(name)))
+    return _is_on_card(name, _OF_MAKER) or _UNSORTED.fullmatch(letters) is not None
+
+
+def is_ambiguous(name: str) -> bool:
+    """Whether it follows the rule for a camera's folders, although no known camera uses it."""
+    return is_camera_folder(name) and not is_unsorted(name)
+
+
+def is_left_unlabelled(name: str, fleet: Sequence[str]) -> bool:
+    """Whether a folder's pictures count as unlabelled for a fleet or model with these class names, if it has any."""
+    is_doubtful = is_unsorted(name) or (len(fleet) > 0 and is_ambiguous(name))
+    return is_doubtful and not same_names((name,), tuple(fleet))

@@ -24,9 +24,12 @@ import numpy.typing as npt
 
 from bitfleet.protocol.classifier import regions, ridge
 from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, MAX_SCALE, FeatureSums, Int64
+from bitfleet.protocol.classifier.metadata import PREFIX, facts_in
+from bitfleet.protocol.classifier.regions import REGIONS_KEY, Region, decode_regions, encode_regions
 from bitfleet.protocol.classifier.ridge import SHARPNESS, Dual, Float64
 from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.networks import DEFAULT_NETWORK, pretrained_of
+from bitfleet.protocol.operators.onnx_file import without_metadata
 
 UNKNOWN: Final = "unknown"
 """The answer for a picture that resembles no class."""
@@ -192,7 +195,7 @@ def encode(
     rule = centres.facts() if centres else {}
     if centres and noise_NI is not None:
         region = region_for(sums, roots, noise_NI, spec, is_fine_tuned=is_fine_tuned)
-        rule[regions.KEY] = regions.encode([region])
+        rule[regions.REGIONS_KEY] = regions.encode_regions([region])
     return json.dumps({SCALE: f"{scale:.1f}"} | rule | dict(more or {})).encode()
 
 
@@ -208,3 +211,89 @@ def decode(data: bytes) -> dict[str, str]:
 def factor_of(facts: Mapping[str, str]) -> float:
     """Return the factor from a solved classifier's scores to the logits of a file with this metadata."""
     return float(facts.get(SCALE, SHARPNESS)) / SHARPNESS
+
+
+# --- The rule for `unknown` in a model file's metadata ---
+# A picture is unknown if it lies in none of the file's regions.
+#
+# Files of earlier releases have only `Centres`. Newer files have them too while their fleet has earlier agents, but
+# never once they are exported: the centre of a class with few pictures reveals those pictures.
+
+_KEYS_OF_CENTRES: Final = (CENTRES, LIMIT, CLASS_LIMITS)
+UNKNOWN_KEYS: Final = (REGIONS_KEY, *_KEYS_OF_CENTRES)
+NEAR_LIMIT: Final = 0.8
+"""If a site's pictures come this close to the limit, later ones may exceed it."""
+STRAY_SHARE: Final = 0.02
+"""This share of a site's pictures may be strays, which need no region."""
+
+
+@dataclass(frozen=True)
+class Regions:
+    """The first is that of the pictures that the model was last solved from."""
+
+    regions: tuple[Region, ...]
+
+    def strangers(self, codes_NI: UInt8, room: float = 1.0) -> npt.NDArray[np.bool_]:
+        """Mark the pictures that are outside all regions, whose limits are multiplied by `room`."""
+        first, *others = self.regions
+        is_outside_N = first.residuals(codes_NI) > room * first.limit
+        for region in others:
+            is_outside_N &= region.residuals(codes_NI) > room * region.limit
+        return is_outside_N
+
+
+Rule = Regions | Centres
+
+
+def parse_unknown_rule(facts: Mapping[str, str]) -> Rule | None:
+    """Read a file's metadata. None if it has no usable rule."""
+    regions = decode_regions(facts.get(REGIONS_KEY, ""))
+    return Regions(regions) if regions else Centres.parse(facts)
+
+
+def unknown_entries(facts: Mapping[str, str]) -> dict[str, str]:
+    """Return the part of a file's metadata that holds the rule."""
+    return {key: facts[key] for key in UNKNOWN_KEYS if key in facts}
+
+
+def without_centres(facts: Mapping[str, str]) -> dict[str, str]:
+    """Leave out the centres, unless they are the only rule."""
+    dropped = _KEYS_OF_CENTRES if REGIONS_KEY in facts else ()
+    return {key: value for key, value in facts.items() if key not in dropped}
+
+
+def file_without_centres(model: bytes) -> bytes:
+    facts = facts_in(model)
+    return without_metadata(model, {PREFIX + key for key in facts.keys() - without_centres(facts).keys()})
+
+
+def regions_in(facts: Mapping[str, str]) -> tuple[Region, ...]:
+    """Return the rule as regions, even if the file is of an earlier release."""
+    rule = parse_unknown_rule(facts)
+    if isinstance(rule, Centres):
+        return tuple(map(Region.ball, rule.codes_KI, rule.limits_K.tolist()))
+    return rule.regions if rule else ()
+
+
+def regions_for_site(facts: Mapping[str, str], codes_NI: UInt8) -> dict[str, str]:
+    """Return the entries that replace a file's, so that pictures like these are known. Empty if they already are."""
+    rule = parse_unknown_rule(facts)
+    if not isinstance(rule, Regions) or not len(codes_NI):
+        return {}
+    is_far_N = rule.strangers(codes_NI, NEAR_LIMIT)
+    if is_far_N.mean() <= STRAY_SHARE:
+        return {}
+    first = rule.regions[0]
+    # As two classes, the few pictures of a first night weigh as much as those of all days.
+    sums = FeatureSums.of(
+        codes_NI[:, : len(first.centre_I)], is_far_N.astype(np.int64), np.zeros(len(codes_NI), np.int64)
+    )
+    return {REGIONS_KEY: encode_regions([*rule.regions, first.moved_to(sums)])}
+
+
+def regions_for_sums(facts: Mapping[str, str], own: FeatureSums) -> dict[str, str]:
+    """Like `regions_for_site`, from a device's sums. A fleet's directions may miss a site with few pictures."""
+    rule = parse_unknown_rule(facts)
+    if not isinstance(rule, Regions) or not own.count or any(each.has_room_for(own) for each in rule.regions):
+        return {}
+    return {REGIONS_KEY: encode_regions([*rule.regions, rule.regions[0].moved_to(own)])}

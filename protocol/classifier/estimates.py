@@ -9,8 +9,7 @@ import numpy as np
 from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums
 from bitfleet.protocol.classifier.held_out import HeldOut
-from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, NO_MATTER, Float64
-from bitfleet.protocol.classifier.rows import Rows, regress
+from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, NO_MATTER, Float64, Rows, regress
 
 MOST_SITES: Final = 6
 """How many devices are left out in turn. Each takes a tenth of a second."""

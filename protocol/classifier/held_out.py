@@ -11,7 +11,7 @@ A `Score` is `BFSC`, version byte 1, and its fields in order: three little-endia
 
 import struct
 from base64 import b64decode
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import astuple, dataclass, replace
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ import numpy.typing as npt
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS, MAX_INPUTS, Int64
 from bitfleet.protocol.errors import Malformed, Unsupported
 from bitfleet.protocol.model.precision import Float32
-from bitfleet.protocol.wire.messages import MAX_CLASSES
+from bitfleet.protocol.wire.messages import MAX_CLASSES, HeldBack
 from bitfleet.protocol.wire.reader import Reader, finite
 
 MAGIC: Final = b"BFHO"
@@ -196,3 +196,51 @@ def decode(data: bytes | memoryview) -> HeldOut:
     if int(labels_K[-1]) >= MAX_CLASSES or (np.diff(labels_K) <= 0).any():
         raise Malformed(f"labels up to {int(labels_K.max())}: expected them in ascending order, below {MAX_CLASSES}")
     return HeldOut(labels_K, finite(halves, "classifiers").reshape(shape))
+
+
+# --- Groupings ---
+# What may follow a score: how the device has grouped the pictures that count (BF-243).
+#
+# Layout: the kind as a byte, the number of groups as a little-endian uint32, and one bit for each class.
+
+_GROUPING_KINDS: Final = ("", HeldBack.DAYS.value, HeldBack.OBJECTS.value, HeldBack.COPIES.value)
+_GROUPING_START: Final = struct.Struct("<BI")
+_SCORE_BYTES: Final = len(encode_score(Score()))
+
+
+@dataclass(frozen=True, slots=True)
+class Grouping:
+    """`held_back` and `groups` are as in `Birth`. Bit n of `class_bits` is set if a picture of class n counts."""
+
+    held_back: str
+    groups: int
+    class_bits: int
+
+
+def class_bits(labels: Iterable[int]) -> int:
+    return sum(1 << label for label in set(labels) if label < MAX_CLASSES)
+
+
+def encode_grouping(grouping: Grouping) -> bytes:
+    bits = grouping.class_bits
+    start = _GROUPING_START.pack(_GROUPING_KINDS.index(grouping.held_back), grouping.groups)
+    return start + bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+def decode_with_score(data: bytes) -> tuple[Score, Grouping | None]:
+    """Read a score, and its grouping if it has one. Raises RemoteProtocolError for any other bytes."""
+    score = decode_score(data[:_SCORE_BYTES])
+    rest = data[_SCORE_BYTES:]
+    if not rest:
+        return score, None
+    if len(rest) < _GROUPING_START.size:
+        raise Malformed(f"{len(rest)} bytes after a score: expected none, or at least {_GROUPING_START.size}")
+    kind, groups = _GROUPING_START.unpack_from(rest)
+    bits = int.from_bytes(rest[_GROUPING_START.size :], "little")
+    if (
+        kind >= len(_GROUPING_KINDS)
+        or bits.bit_length() > MAX_CLASSES
+        or max(groups, bits.bit_count()) > score.pictures
+    ):
+        raise Malformed(f"impossible grouping of {score.pictures} pictures")
+    return score, Grouping(_GROUPING_KINDS[kind], groups, bits)

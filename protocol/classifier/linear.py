@@ -13,14 +13,13 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.protocol.classifier import unknown
-from bitfleet.protocol.classifier.class_names import positions
+from bitfleet.protocol.classifier import confidence
+from bitfleet.protocol.classifier.class_names import labels_by_question, match, positions
 from bitfleet.protocol.classifier.feature_sums import Int64
 from bitfleet.protocol.classifier.metadata import parse_class_names, without_prefix
-from bitfleet.protocol.classifier.questions import labels_by_question
 from bitfleet.protocol.classifier.ridge import Float64
 from bitfleet.protocol.model.precision import Float32
-from bitfleet.protocol.targets.exact_file import ExactFile
+from bitfleet.protocol.targets import ExactFile
 from bitfleet.protocol.wire.messages import MAX_CLASSES
 
 Array = npt.NDArray[Any]
@@ -52,7 +51,7 @@ class Counts(NamedTuple):
     correct: int
     wrong: int
     unsure: int
-    unknown: int
+    confidence: int
 
     @property
     def accuracy(self) -> float:
@@ -77,7 +76,7 @@ class LinearClassifier:
     """
 
     names: tuple[str, ...]
-    unknown: UnknownRule | None = None
+    confidence: UnknownRule | None = None
     layer_OJ: Float64 = field(default_factory=lambda: np.empty((0, 0)))
 
     @classmethod
@@ -90,7 +89,7 @@ class LinearClassifier:
         codes_OI, scale_O, bias_O = file.weights(layer)
         weight_OI = codes_OI.astype(np.float64) * scale_O[:, None] * coding.step
         layer_OJ = np.column_stack([weight_OI, bias_O - coding.zero * weight_OI.sum(axis=1)])
-        return cls(parse_class_names(facts) or positions(len(bias_O)), unknown.parse(facts), layer_OJ)
+        return cls(parse_class_names(facts) or positions(len(bias_O)), confidence.parse_unknown_rule(facts), layer_OJ)
 
     @classmethod
     def from_weights(cls, labels_K: Int64, layer_KJ: Array, facts: Mapping[str, str] | None = None) -> Self:
@@ -102,7 +101,7 @@ class LinearClassifier:
         """Replace the weights of some outputs, and the rule for `unknown` if the facts have one."""
         layer_OJ = self.layer_OJ.copy()
         layer_OJ[labels_K] = layer_KJ
-        return replace(self, layer_OJ=layer_OJ, unknown=unknown.parse(facts) or self.unknown)
+        return replace(self, layer_OJ=layer_OJ, unknown=confidence.parse_unknown_rule(facts) or self.unknown)
 
     def logits(self, stored_NI: Array) -> Float32:
         return np.asarray(stored_NI @ self.layer_OJ[:, :-1].T + self.layer_OJ[:, -1], np.float32)
@@ -146,3 +145,34 @@ def softmax(logits_NC: Float32) -> Float32:
     """exp(l) / Σ exp(l) over the classes; the largest l is subtracted first, so that nothing overflows."""
     exponentials_NC = np.exp(logits_NC - logits_NC.max(axis=1, keepdims=True))
     return exponentials_NC / exponentials_NC.sum(axis=1, keepdims=True)
+
+
+# --- Test pictures, which are labelled by the names of their folders, as a device's own are ---
+
+NO_CLASS: Final = -1
+
+
+def select_labelled(
+    names_N: npt.NDArray[np.str_], classes: tuple[str, ...], labels: Mapping[str, int] | None = None
+) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.int64]]:
+    """Return the positions of the pictures that count, and their labels.
+
+    Args:
+        names_N: the class name of each picture.
+        classes: the model's classes. An output without a class has an empty name.
+        labels: the output for every name that devices may use. By default, these are just the `classes`.
+    """
+    labels = labels or {name: at for at, name in enumerate(classes) if name}
+    known = tuple(labels)
+    found, which_N = np.unique(names_N, return_inverse=True)
+    matched = {name: labels[known[at]] for name, at in match(tuple(found.tolist()), known).index.items()}
+    labels_N = np.array([matched.get(name, NO_CLASS) for name in found.tolist()], np.int64)[which_N]
+    positions_K = np.flatnonzero(np.isin(labels_N, _asked_labels(classes)))
+    return positions_K, labels_N[positions_K]
+
+
+def _asked_labels(classes: tuple[str, ...]) -> list[int]:
+    """List the outputs that have a class. One of several questions is left out if it has one class: it cannot err."""
+    named = ([label for label in labels if classes[label]] for labels in labels_by_question(classes))
+    questions = [labels for labels in named if labels]
+    return [label for labels in questions if len(labels) > 1 or len(questions) == 1 for label in labels]

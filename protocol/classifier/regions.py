@@ -27,11 +27,12 @@ import numpy.typing as npt
 
 from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, HELD_OUT_FOLDS, FeatureSums, Int64
 from bitfleet.protocol.classifier.ridge import Float64
+from bitfleet.protocol.model.architecture import Shape
 from bitfleet.protocol.model.precision import Float32, Int8, UInt8
 
 Mask = npt.NDArray[np.bool_]
 
-KEY: Final = "known_regions"
+REGIONS_KEY: Final = "known_regions"
 """The key in a model file's metadata."""
 DIRECTIONS: Final = 16
 """Twice as many catch about as many unrelated pictures."""
@@ -150,11 +151,11 @@ def _quantized(directions_DI: Float64) -> tuple[Int8, tuple[float, ...]]:
     return rounded_DI.astype(np.int8), tuple((1 / np.square(rounded_DI).sum(axis=1)).tolist())
 
 
-def encode(regions: Sequence[Region]) -> str:
+def encode_regions(regions: Sequence[Region]) -> str:
     return json.dumps([_record_of(region) for region in regions])
 
 
-def decode(text: str) -> tuple[Region, ...]:
+def decode_regions(text: str) -> tuple[Region, ...]:
     """Return no regions if any is unusable."""
     try:
         return tuple(map(_region_in, json.loads(text)))
@@ -295,3 +296,30 @@ class _Spread:
             classes_C=self.classes_C[is_kept_C],
             folds_C=self.folds_C[is_kept_C],
         )
+
+
+# --- Pictures of noise ---
+# Their features show how far away unrelated pictures are.
+# Some backbones put random pixels much further away than any photograph, so there are smooth clouds too.
+
+_CLOUD_GRIDS: Final = (2, 4, 8, 16, 32, 64)
+"""A cloud adds up enlarged random pictures with these sides. Like a photograph, it has detail of every size."""
+_CLOUD_CONTRAST: Final = 0.3
+_GREY: Final = 128
+
+
+def noise_pictures(shape: Shape) -> UInt8:
+    """Return pictures of random pixels, followed by as many clouds."""
+    channels, height, width = shape
+    rng = np.random.default_rng(list(b"noise"))
+    random_NCHW = rng.integers(0, 256, (OF_RANDOM_PIXELS, *shape), np.uint8)
+    planes = [_cloud(rng, height, width) for _ in range(OF_RANDOM_PIXELS * channels)]
+    return np.concatenate([random_NCHW, np.reshape(planes, random_NCHW.shape)])
+
+
+def _cloud(rng: np.random.Generator, height: int, width: int) -> UInt8:
+    from PIL import Image  # noqa: PLC0415 (an idle agent does without it)
+
+    grids = (Image.fromarray(rng.integers(0, 256, (side, side), np.uint8)) for side in _CLOUD_GRIDS)
+    layers_LHW = np.array([grid.resize((width, height)) for grid in grids], np.float32) - _GREY
+    return np.asarray((_GREY + _CLOUD_CONTRAST * layers_LHW.sum(axis=0)).clip(0, 255), np.uint8)

@@ -35,7 +35,7 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, FeatureSums
+from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, FeatureSums, Int64
 from bitfleet.protocol.classifier.held_out import HeldOut
 
 RIDGE: Final = 0.1
@@ -151,7 +151,7 @@ def contradicting(
     """Return the suspects whose labels clearly conflict with the other devices', worst first.
 
     These are always fewer than half of all devices: with two devices, either could be the wrong one. A fleet also
-    considers which labels came first, so the aggregator uses `protocol.classifier.sides` instead.
+    considers which labels came first, so the aggregator uses `protocol.classifier.conflicts` instead.
 
     Args:
         total: the feature sums of all devices.
@@ -219,3 +219,51 @@ def rounded(values: npt.NDArray[Any]) -> Float64:
     """Round a solution to `_GRID`."""
     unit = np.exp2(np.ceil(np.log2(np.abs(values).max() or 1.0))) * _GRID
     return np.asarray(np.rint(values / unit) * unit)
+
+
+# --- Regression on rows ---
+# Ridge regression on the rows that feature sums are made of, for a device with fewer rows than features.
+#
+# The results are those of `solve`, but take systems of R equations instead of J. With 100 pictures and their turned
+# copies, a device's cross-validation is several times as fast.
+#
+# Shapes: R rows, I features, J = I + 1, K classes.
+
+
+@dataclass(frozen=True)
+class Rows:
+    """Rows x with P = xᵀ·x. The last column is 1 for a picture, and 0 for a contrast between its turned copies."""
+
+    x_RJ: Float64
+    labels_R: Int64
+    folds_R: Int64
+
+    def take(self, mask_R: npt.NDArray[np.bool_]) -> "Rows":
+        return Rows(self.x_RJ[mask_R], self.labels_R[mask_R], self.folds_R[mask_R])
+
+    def penalty(self, roots: int) -> Float64:
+        """Return each feature's λ."""
+        sums_J = self.x_RJ[:, -1] @ self.x_RJ
+        return penalty(np.square(self.x_RJ[:, :-1]).sum(axis=0), sums_J[:-1], sums_J[-1], roots)
+
+    def classifier(self, step: float, roots: int) -> Float64:
+        """Return the `layer_KJ` of `ridge.solve`. Raise ValueError where that does."""
+        y_RK = (self.labels_R[:, None] == np.unique(self.labels_R)) * self.x_RJ[:, -1:]
+        if y_RK.shape[1] < LEAST_CLASSES:
+            raise ValueError(f"expected pictures of at least {LEAST_CLASSES} classes")
+        w_JK = regress(self.x_RJ, y_RK, self.penalty(roots)) * balance(y_RK.sum(axis=0))
+        w_JK[:-1] /= step * (1 << COARSENESS_BITS)
+        return rounded(SHARPNESS * w_JK.T)
+
+
+def regress(x_RJ: Float64, y_RK: Float64, penalty_I: Float64) -> Float64:
+    """Return (xᵀ·x + λ)⁻¹·xᵀ·y. The last column has no λ, so it is projected out first."""
+    if not penalty_I.all():
+        raise np.linalg.LinAlgError("all features are 0")
+    last_R = x_RJ[:, -1]
+    weights_R = last_R / (last_R @ last_R)
+    mean_I = weights_R @ x_RJ[:, :-1]
+    root_I = np.sqrt(penalty_I)
+    z_RI = (x_RJ[:, :-1] - np.outer(last_R, mean_I)) / root_I
+    w_IK = z_RI.T @ np.linalg.solve(z_RI @ z_RI.T + np.eye(len(z_RI)), y_RK) / root_I[:, None]
+    return np.vstack([w_IK, weights_R @ y_RK - mean_I @ w_IK])

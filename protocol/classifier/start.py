@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.protocol.classifier import regions, unknown
+from bitfleet.protocol.classifier import confidence, regions
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums, Int64
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.classifier.ridge import Float64, Solved
@@ -57,8 +57,8 @@ class StartClassifier:
 
     def facts_with(self, sums: FeatureSums) -> dict[str, str]:
         """Return the metadata in which the pictures of both are known."""
-        as_regions = {regions.KEY: regions.encode(unknown.regions_in(self.facts))}
-        return {**self.facts, **unknown.for_sums(as_regions, sums)}
+        as_regions = {regions.REGIONS_KEY: regions.encode_regions(confidence.regions_in(self.facts))}
+        return {**self.facts, **confidence.regions_for_sums(as_regions, sums)}
 
     def _layers(self, labels_K: Int64) -> Float64:
         """Stack the whole classifier and its held-out ones. It has seen no fold, so they differ only in scale."""

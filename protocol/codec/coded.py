@@ -3,15 +3,18 @@
 `Dense` holds decoded values and `Raw` holds float32 bytes. `Signs` and `RotatedSigns` hold one packed bit per value.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import sqrt
-from typing import Final, Protocol
+from typing import Final, Protocol, Self
 
 import numpy as np
+import numpy.typing as npt
 
 from bitfleet.protocol.codec.bitpack import choose
 from bitfleet.protocol.codec.rotation import blocks, scaled_back, signs
 from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 _BLOCK: Final = 1 << 16
 _ONES = np.array([-1, 1], dtype=np.float32)
@@ -134,3 +137,135 @@ class RotatedSigns:
 
     def peak(self) -> float:
         return float(self.scales_B.max())
+
+
+# --- Runs ---
+# A fast path that reads all one-bit weights of a payload in one pass. Each tensor stores its scales, then its bits.
+#
+# All payloads of a round have the same layout, and the network's table determines where the scales are. A handful of
+# array operations can therefore validate a payload of any size. Invalid data falls back to the per-tensor codec, which
+# reports the error.
+
+Places = npt.NDArray[np.int64]
+
+SCALE_BYTES: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """One tensor in a run: its size, and its slices of the run's bytes and scales."""
+
+    count: int
+    bits: slice
+    scales: slice
+    seed: int
+
+
+@dataclass(frozen=True, slots=True)
+class RunLayout:
+    """The layout of consecutive one-bit tensors in a payload.
+
+    Attributes:
+        pieces: one entry per tensor.
+        size: the length of the run in bytes.
+        rotated: whether tensors have one scale per rotation block instead of a single scale.
+        gain: the factor applied to all scales.
+        largest: the largest valid scale.
+        scale_bytes_B4: the byte offsets of every scale.
+        sizes_P: the length in bits of each section of the run, either a tensor's scales or a block of signs.
+        scaled_P: for each scale, the index of the section that it applies to.
+        first_S: the index of each tensor's first scale.
+        last_U: the offsets of bytes that end in padding. `unused_U` holds the masks of the padding bits.
+    """
+
+    pieces: tuple[Piece, ...]
+    size: int
+    rotated: bool
+    gain: np.float32
+    largest: float
+    scale_bytes_B4: Places
+    sizes_P: Places
+    scaled_P: Places
+    first_S: Places
+    last_U: Places
+    unused_U: UInt8
+
+    @classmethod
+    def of(cls, counts: Sequence[int], seeds: Sequence[int], *, rotated: bool, gain: float, largest: float) -> Self:
+        """Compute the layout of tensors with these sizes."""
+        pieces: list[Piece] = []
+        scale_at: list[int] = []
+        sizes: list[int] = []
+        scaled: list[int] = []
+        at = 0
+        for count, seed in zip(counts, seeds, strict=True):
+            block_sizes = _block_sizes(count) if rotated else [count + -count % 8]
+            head = SCALE_BYTES * len(block_sizes)
+            first = len(scale_at)
+            scale_at += range(at, at + head, SCALE_BYTES)
+            sizes.append(8 * head)
+            scaled += range(len(sizes), len(sizes) + len(block_sizes))
+            sizes += block_sizes
+            bits = slice(at + head, at + head + sum(block_sizes) // 8)
+            pieces.append(Piece(count, bits, slice(first, len(scale_at)), seed))
+            at = bits.stop
+        odd = [] if rotated else [piece for piece in pieces if piece.count % 8]
+        return cls(
+            pieces=tuple(pieces),
+            size=at,
+            rotated=rotated,
+            gain=np.float32(gain),
+            largest=largest,
+            scale_bytes_B4=np.array(scale_at, dtype=np.int64)[:, None] + np.arange(SCALE_BYTES),
+            sizes_P=np.array(sizes, dtype=np.int64),
+            scaled_P=np.array(scaled, dtype=np.int64),
+            first_S=np.array([piece.scales.start for piece in pieces], dtype=np.int64),
+            last_U=np.array([piece.bits.stop - 1 for piece in odd], dtype=np.int64),
+            unused_U=np.array([0xFF << piece.count % 8 & 0xFF for piece in odd], dtype=np.uint8),
+        )
+
+    def read(self, reader: Reader) -> "SignRun | None":
+        """Read the run. If any tensor is invalid, return None without advancing the reader."""
+        data = reader.peek(self.size)
+        if data is None:
+            return None
+        packed = np.frombuffer(data, dtype=np.uint8)
+        scales_B = packed[self.scale_bytes_B4].view("<f4")[:, 0]
+        if not (scales_B.min() >= 0 and scales_B.max() <= self.largest):  # also catches NaN
+            return None
+        if self.last_U.size and (packed[self.last_U] & self.unused_U).any():
+            return None
+        reader.take(self.size, "weights")
+        return SignRun(self, packed, scales_B * self.gain)
+
+
+@dataclass(frozen=True, slots=True)
+class SignRun:
+    """A validated run: its bytes and the float32 scales of all its blocks."""
+
+    layout: RunLayout
+    packed: UInt8
+    scales_B: Float32
+
+    def parts(self) -> list[Coded]:
+        return [self._part(piece) for piece in self.layout.pieces]
+
+    def peaks(self) -> Float32:
+        """The largest scale of every tensor, float32[S]."""
+        return np.maximum.reduceat(self.scales_B, self.layout.first_S)
+
+    def norm(self) -> float:
+        """Return the Euclidean norm of all tensors, including padding. Rotation preserves it."""
+        sizes_B = self.layout.sizes_P[self.layout.scaled_P]
+        return float(np.sqrt((np.square(self.scales_B, dtype=np.float64) * sizes_B).sum()))
+
+    def _part(self, piece: Piece) -> Coded:
+        scales_B = self.scales_B[piece.scales]
+        packed = self.packed[piece.bits]
+        if self.layout.rotated:
+            return RotatedSigns(scales_B, packed, piece.count, piece.seed)
+        return Signs(float(scales_B[0]), packed, piece.count)
+
+
+def _block_sizes(count: int) -> list[int]:
+    return [size for part, size in blocks(count) for _ in range(part.start, part.stop, size)]

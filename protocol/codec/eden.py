@@ -25,9 +25,8 @@ import numpy.typing as npt
 
 from bitfleet.protocol.codec.base import Coder
 from bitfleet.protocol.codec.bitpack import Bitpack, read_packed
-from bitfleet.protocol.codec.coded import Coded, Dense, RotatedSigns
+from bitfleet.protocol.codec.coded import Coded, Dense, RotatedSigns, RunLayout
 from bitfleet.protocol.codec.rotation import blocks, padded_size, rotated, scaled_back, signs, stream
-from bitfleet.protocol.codec.run import RunLayout
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import Float32, UInt8
 from bitfleet.protocol.wire.reader import Reader

@@ -16,10 +16,9 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.protocol.codec.bitpack import Bitpack, pack, packed_bytes, read_packed
-from bitfleet.protocol.codec.varint import read_varint, varint
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import UInt8
-from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.reader import Reader, read_varint, varint
 
 Int64 = npt.NDArray[np.int64]
 

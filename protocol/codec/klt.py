@@ -28,8 +28,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.protocol.codec.coded import Dense
-from bitfleet.protocol.codec.range_coder import Model, packed, require_end, words_of
-from bitfleet.protocol.codec.range_queue import fastest_decoder, fastest_encoder
+from bitfleet.protocol.codec.range_coder import Model, fastest_decoder, fastest_encoder, packed, require_end, words_of
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.wire.reader import Reader, finite

@@ -33,8 +33,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.protocol.codec.base import RowCodec, RunCodec, StepCodec, TensorCodec
-from bitfleet.protocol.codec.coded import Coded, Dense
+from bitfleet.protocol.codec.base import PluginCodec, RowCodec, RunCodec, StepCodec, TensorCodec
+from bitfleet.protocol.codec.coded import Coded, Dense, RunLayout, SignRun
 from bitfleet.protocol.codec.layout import (
     MAGIC,
     MAX_HEADER_BYTES,
@@ -52,10 +52,8 @@ from bitfleet.protocol.codec.layout import (
     header_seed,
     read_header,
 )
-from bitfleet.protocol.codec.plugin import PluginCodec
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.codec.rotation import stream
-from bitfleet.protocol.codec.run import RunLayout, SignRun
 from bitfleet.protocol.codec.sparse import thinned
 from bitfleet.protocol.codec.together import Grouped
 from bitfleet.protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError

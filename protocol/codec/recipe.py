@@ -21,20 +21,18 @@ from dataclasses import dataclass, replace
 from typing import Final, Self
 
 from bitfleet.protocol import plugins
-from bitfleet.protocol.codec.base import Coder, TensorCodec
+from bitfleet.protocol.codec.base import Coder, PluginCodec, TensorCodec
 from bitfleet.protocol.codec.bitpack import Bitpack
 from bitfleet.protocol.codec.eden import Eden
 from bitfleet.protocol.codec.floats import Half, Plain
 from bitfleet.protocol.codec.golomb import Golomb
 from bitfleet.protocol.codec.huffman import Huffman
 from bitfleet.protocol.codec.klt import Klt
-from bitfleet.protocol.codec.plugin import PluginCodec
 from bitfleet.protocol.codec.range_coder import ContextCoder, RangeCoder
 from bitfleet.protocol.codec.sign import Sign, StochasticSign
 from bitfleet.protocol.codec.sparse import Clusters, Sparse
-from bitfleet.protocol.codec.step import Step
 from bitfleet.protocol.codec.together import Floats, GroupCodec, Halves, Ranges
-from bitfleet.protocol.codec.uniform import Uniform
+from bitfleet.protocol.codec.uniform import Step, Uniform
 from bitfleet.protocol.errors import Unsupported
 
 DEFAULT_RECIPE: Final = "ef+sign"

@@ -20,8 +20,7 @@ from typing import Final
 import numpy as np
 
 from bitfleet.protocol.codec.bitpack import read_packed
-from bitfleet.protocol.codec.coded import Signs
-from bitfleet.protocol.codec.run import RunLayout
+from bitfleet.protocol.codec.coded import RunLayout, Signs
 from bitfleet.protocol.codec.uniform import drawn
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import Float32

@@ -7,7 +7,7 @@ full load and idle, divided by the number of cores, although the first core to w
 figures are published measurements of the whole board, without a display or USB devices.
 
 Speeds are ncnn's for an int8 ResNet18 on one thread (github.com/Tencent/ncnn, benchmark/README.md). ONNX Runtime, for
-which no such figures are published, is assumed to be as fast. `protocol.costs.speed` adds what our kernels gain,
+which no such figures are published, is assumed to be as fast. `protocol.costs.cost_model` adds what our kernels gain,
 and what a multiply-add costs in other networks.
 """
 

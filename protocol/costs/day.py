@@ -6,7 +6,7 @@ from types import MappingProxyType
 from typing import Final, Self
 
 from bitfleet.protocol.costs.budget import predicted_waiting_j
-from bitfleet.protocol.costs.inference import Source, daily_j
+from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.limits import ENERGY, LATENCY, Limits
 
 

@@ -15,9 +15,8 @@ from math import ceil, prod
 from typing import Final
 
 from bitfleet.protocol.model.architecture import INPUT, Architecture, Kind, Layer, Norm
-from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.method import Method, trained_network
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.trained_weights import trained_network
 
 ENGINE: Final = "engine"
 """A device that trains with the engine lists this among its codecs."""

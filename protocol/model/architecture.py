@@ -13,16 +13,54 @@ information with fewer. A `RECODE` layer narrows a stream before a convolution. 
 and `Architecture.at` drops it.
 """
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from functools import cached_property, lru_cache
 from hashlib import sha256
 from math import gcd, inf, log, prod
-from typing import Final, Self
+from typing import Any, Final, NamedTuple, Self
 
-from bitfleet.protocol.model.levels import Levels
+from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import Float32, Precision
+
+# --- The scale of brightness of pictures with more than eight bits (BF-295) ---
+
+LEVELS_CAPABILITY: Final = "levels"
+"""A device that reads pictures by an architecture's `levels` lists this among its codecs."""
+_NUMBER: Final = r"-?\d{1,6}(?:\.\d{1,9})?(?:e[+-]\d\d)?"
+LEVELS_PATTERN: Final = rf"{_NUMBER}\.\.{_NUMBER}"
+
+
+class Levels(NamedTuple):
+    """The range of values that is divided into 256 equal steps. It is written as `0..4096` for twelve bits."""
+
+    black: float
+    white: float
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raises Malformed."""
+        if re.fullmatch(LEVELS_PATTERN, text, re.ASCII):
+            levels = cls(*map(float, text.split("..")))
+            if levels.black < levels.white and str(levels) == text:
+                return levels
+        raise Malformed(f"levels {text[:32]!r}: expected the values of black and of white, such as 0..4096")
+
+    def __str__(self) -> str:
+        return f"{self.black:g}..{self.white:g}"
+
+
+def covering_levels(ranges: Iterable[Levels | None]) -> Levels | None:
+    """Return the narrowest levels that include all of these, or None if there are none."""
+    found = list(filter(None, ranges))
+    if not found:
+        return None
+    return Levels(min(each.black for each in found), max(each.white for each in found))
+
+
+# --- The table ---
 
 Shape = tuple[int, ...]
 Tensors = dict[str, Float32]
@@ -141,8 +179,8 @@ class Layer:
     PRELU is y = max(v, 0) + slope·min(v, 0) + shift_out with v = x − shift_in, each learned per channel (Z. Liu et
     al., "ReActNet", ECCV 2020, arXiv 2003.03488). LINEAR reads its input as one row, channel by channel. FEATURES
     joins the square root of each channel's mean of its first input with the means of its second input over a grid
-    (`protocol.model.pooling`), channel by channel, and applies a ReLU. TRANSFORMER is a whole backbone
-    (`protocol.model.transformer`).
+    (`protocol.model.feature_layers`), channel by channel, and applies a ReLU. TRANSFORMER is a whole backbone
+    (`protocol.model.feature_layers`).
 
     Attributes:
         name: unique, dotted as in PyTorch.
@@ -411,3 +449,23 @@ def _non_default_attributes(row: Architecture | Layer, *without: str) -> str:
     values = {item.name: getattr(row, item.name) for item in fields(row) if item.name not in without}
     defaults = {item.name: item.default for item in fields(row)}
     return " ".join(f"{name}={value}" for name, value in sorted(values.items()) if value != defaults[name])
+
+
+# --- A network's layers and tensors as plain data, for clients written in other languages (BF-060, BF-061) ---
+
+
+def network_table(network: Architecture, precisions: Iterable[Precision]) -> dict[str, Any]:
+    """Return the layer descriptions behind the network's digest, and each precision's tensors in wire order."""
+    found = {str(precision): network.tensors(precision) for precision in precisions}
+    shared = next(iter(found.values()))
+    return {
+        "architecture": network.spec,
+        "digest": network.digest.hex(),
+        "layers": network.description.split("\n"),
+        "shared": [_tensor_row(each) for each in shared if not each.profile],
+        "profiles": {name: [_tensor_row(each) for each in specs if each.profile] for name, specs in found.items()},
+    }
+
+
+def _tensor_row(spec: TensorSpec) -> list[Any]:
+    return [spec.name, list(spec.shape), str(spec.role)]

@@ -18,7 +18,7 @@ import numpy as np
 
 from bitfleet.protocol.codec.payload import Content, Header, Payload, decode, encode
 from bitfleet.protocol.errors import LocalProtocolError, Malformed
-from bitfleet.protocol.model.trained_weights import centres_of, trained_part
+from bitfleet.protocol.model.method import centres_of, trained_part
 from bitfleet.protocol.wire.messages import Step
 
 

@@ -27,9 +27,8 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.codec import bitpack
 from bitfleet.protocol.errors import Malformed, Unsupported
 from bitfleet.protocol.model.architecture import Architecture, Kind, Layer
-from bitfleet.protocol.model.grids import grid_of
 from bitfleet.protocol.model.precision import Int8, Precision, join, parse_several
-from bitfleet.protocol.model.weights import leading_bits, require_nested
+from bitfleet.protocol.model.weights import grid_of, leading_bits, require_nested
 from bitfleet.protocol.wire.reader import Reader
 
 MAGIC: Final = b"BFN"

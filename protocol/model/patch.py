@@ -13,9 +13,8 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.protocol.codec.varint import read_varint, varint
 from bitfleet.protocol.errors import Malformed, Unsupported
-from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.reader import Reader, read_varint, varint
 
 MAGIC: Final = b"BFPT"
 VERSION: Final = 1

@@ -22,12 +22,11 @@ import numpy.typing as npt
 
 from bitfleet.protocol.codec import bitpack
 from bitfleet.protocol.codec.rotation import stream
-from bitfleet.protocol.codec.varint import read_varint, varint
 from bitfleet.protocol.errors import Malformed, Unsupported
 from bitfleet.protocol.model.precision import Int8, UInt8
 from bitfleet.protocol.operators import onnx_file
 from bitfleet.protocol.operators.onnx_file import Tensor
-from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.reader import Reader, read_varint, varint
 
 MAGIC: Final = b"BFWP"
 VERSION: Final = 1

@@ -6,9 +6,8 @@ M. Oquab et al., "DINOv2: Learning Robust Visual Features without Supervision", 
 from typing import Final
 
 from bitfleet.protocol.errors import Unsupported
-from bitfleet.protocol.networks.builder import Builder, scaled
 from bitfleet.protocol.networks.pretrained import InferenceCost, Likeness, PretrainedNetwork, Source
-from bitfleet.protocol.networks.spec import Family, Options, register
+from bitfleet.protocol.networks.spec import Builder, Family, Options, register, scaled
 
 CHANNELS: Final = 384
 PATCH: Final = 14

@@ -10,9 +10,8 @@ from collections.abc import Callable
 from typing import Final
 
 from bitfleet.protocol.model.architecture import INPUT
-from bitfleet.protocol.networks.builder import Builder, scaled
 from bitfleet.protocol.networks.pretrained import InferenceCost, Likeness, PretrainedNetwork, Source, TrainingCost
-from bitfleet.protocol.networks.spec import Family, Options, register
+from bitfleet.protocol.networks.spec import Builder, Family, Options, register, scaled
 
 STEM_CHANNELS: Final = 32
 FIRST_CHANNELS: Final = 16

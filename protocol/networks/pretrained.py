@@ -42,7 +42,7 @@ Times = Mapping[tuple[int, int], float]
 
 @dataclass(frozen=True, slots=True)
 class InferenceCost:
-    """What `protocol.costs.speed` predicts a network's time from. docs/development/kernels.md derives the figures.
+    """What `protocol.costs.cost_model` predicts a network's time from. docs/development/kernels.md derives the figures.
 
     Attributes:
         per_multiply_add: by `Board.core`, the time of a multiply-add at W8A8 in ONNX Runtime's kernels, relative to

@@ -4,8 +4,7 @@ from functools import partial
 from typing import Final
 
 from bitfleet.protocol.model.architecture import INPUT
-from bitfleet.protocol.networks.builder import Builder, scaled
-from bitfleet.protocol.networks.spec import Family, Options, register
+from bitfleet.protocol.networks.spec import Builder, Family, Options, register, scaled
 
 BLOCKS: Final = ((64, 1), (128, 2), (128, 1), (256, 2), (256, 1), (512, 2), (512, 1))
 """Channels at full width and stride: MobileNet's first blocks, without its five repeated blocks."""

@@ -1,4 +1,4 @@
-"""The spec string that names a network, and the families it can name."""
+"""The spec string that names a network, the families that it can name, and the builder of their tables."""
 
 import re
 from collections.abc import Callable, Iterable
@@ -7,9 +7,146 @@ from functools import lru_cache
 from typing import Final
 
 from bitfleet.protocol.errors import Malformed, Unsupported
-from bitfleet.protocol.model.architecture import Architecture, Kind, Layer, Norm, Shape
-from bitfleet.protocol.model.levels import PATTERN, Levels
-from bitfleet.protocol.networks.builder import Builder
+from bitfleet.protocol.model.architecture import INPUT, LEVELS_PATTERN, Architecture, Kind, Layer, Levels, Norm, Shape
+from bitfleet.protocol.model.feature_layers import FEATURES_PER_CHANNEL, GRID, Transformer
+
+# --- Building a table of layers, while tracking their shapes ---
+
+POOL: Final = "pool"
+CLASSIFIER: Final = "classifier"
+LAYOUT: Final = "layout"
+LAYOUT_CHANNELS: Final = 32
+"""On a 4×4 grid, these give about as many features as tell what is in the picture."""
+CHANNEL_MULTIPLE: Final = 4
+"""Channel counts are multiples of this, so that rows of 2-bit codes fill whole bytes."""
+
+
+def scaled(channels: int, width: float) -> int:
+    """Scale a channel count by the width multiplier and round it to a positive multiple of `CHANNEL_MULTIPLE`."""
+    return max(CHANNEL_MULTIPLE, CHANNEL_MULTIPLE * round(channels * width / CHANNEL_MULTIPLE))
+
+
+class Builder:
+    """Collects layers in execution order. Each method that appends a layer returns the layer's name."""
+
+    def __init__(self, input_shape: Shape) -> None:
+        self._input_shape = input_shape
+        self._layers: dict[str, Layer] = {}
+
+    @property
+    def layers(self) -> tuple[Layer, ...]:
+        return tuple(self._layers.values())
+
+    def shape(self, name: str) -> Shape:
+        """Output shape of a row, or of the picture."""
+        return self._input_shape if name == INPUT else self._layers[name].out_shape
+
+    def conv(
+        self,
+        name: str,
+        x: str,
+        channels: int,
+        kernel: int = 3,
+        stride: int = 1,
+        *,
+        padding: int | None = None,
+        depthwise: bool = False,
+        norm: bool = True,
+        relu: bool = True,
+        scale: str = "",
+        wide: bool = False,
+        pinned: bool = False,
+        relu6: bool = False,
+    ) -> str:
+        """Append a convolution. By default it has "same" padding and its own scale group."""
+        shape = self.shape(x)
+        padding = kernel // 2 if padding is None else padding
+        return self._append(
+            Layer(
+                name,
+                Kind.CONV,
+                (x,),
+                shape,
+                (channels, *_windows(shape, kernel, stride, padding)),
+                kernel,
+                stride,
+                padding,
+                groups=channels if depthwise else 1,
+                norm=norm,
+                relu=relu,
+                scale=scale or name,
+                wide=wide,
+                pinned=pinned,
+                relu6=relu6,
+            )
+        )
+
+    def recode(self, name: str, x: str) -> str:
+        """Append a layer that narrows x to the precision's activation bits, in its own scale group."""
+        shape = self.shape(x)
+        relu = not self._layers[x].signed
+        return self._append(Layer(name, Kind.RECODE, (x,), shape, shape, relu=relu, scale=name))
+
+    def prelu(self, name: str, x: str, *, scale: str) -> str:
+        """A PReLU with shifts on a stream."""
+        shape = self.shape(x)
+        return self._append(Layer(name, Kind.PRELU, (x,), shape, shape, scale=scale, wide=True))
+
+    def maxpool(self, name: str, x: str, kernel: int, stride: int, *, padding: int = 0) -> str:
+        """Max pooling, which keeps its input's scale."""
+        shape = self.shape(x)
+        source = self._layers[x]
+        out = (shape[0], *_windows(shape, kernel, stride, padding))
+        return self._append(
+            Layer(name, Kind.MAXPOOL, (x,), shape, out, kernel, stride, padding, scale=source.scale, wide=source.wide)
+        )
+
+    def add(self, name: str, left: str, right: str, *, scale: str, relu: bool = True) -> str:
+        shape = self.shape(left)
+        return self._append(Layer(name, Kind.ADD, (left, right), shape, shape, relu=relu, scale=scale, wide=True))
+
+    def avgpool(self, x: str) -> str:
+        shape = self.shape(x)
+        relu = not self._layers[x].signed
+        return self._append(Layer(POOL, Kind.AVGPOOL, (x,), shape, shape[:1], relu=relu, scale=POOL, wide=True))
+
+    def layout(self, x: str, width: float) -> str:
+        """Append the projection of x onto the few channels that tell where things are."""
+        return self.conv(LAYOUT, x, scaled(LAYOUT_CHANNELS, width), 1, norm=False, relu=False, wide=True, pinned=True)
+
+    def features(self, what: str, where: str) -> str:
+        """Join the roots of the means of `what` with the means of `where` over a grid."""
+        shape = self.shape(what)
+        count = shape[0] + self.shape(where)[0] * GRID**2
+        return self._append(
+            Layer(POOL, Kind.FEATURES, (what, where), shape, (count,), relu=True, scale=POOL, wide=True)
+        )
+
+    def transformer(self, channels: int, patch: int) -> str:
+        """Append a whole frozen backbone."""
+        shapes = self._input_shape, (FEATURES_PER_CHANNEL * channels,)
+        row = Transformer(POOL, Kind.TRANSFORMER, (INPUT,), *shapes, patch, patch, relu=True, scale=POOL, wide=True)
+        return self._append(row)
+
+    def linear(self, name: str, x: str, channels: int, *, wide: bool = False) -> str:
+        """A hidden linear layer with bias and ReLU."""
+        shape = (channels,)
+        return self._append(Layer(name, Kind.LINEAR, (x,), self.shape(x), shape, relu=True, scale=name, wide=wide))
+
+    def classifier(self, x: str, classes: int) -> str:
+        """The last layer, pinned at 8 bits; its logits are not quantized."""
+        return self._append(Layer(CLASSIFIER, Kind.LINEAR, (x,), self.shape(x), (classes,), pinned=True))
+
+    def _append(self, layer: Layer) -> str:
+        self._layers[layer.name] = layer
+        return layer.name
+
+
+def _windows(shape: Shape, kernel: int, stride: int, padding: int) -> Shape:
+    return tuple((edge + 2 * padding - kernel) // stride + 1 for edge in shape[1:])
+
+
+# --- Families and specs ---
 
 MIN_WIDTH: Final = 0.01
 MAX_WIDTH: Final = 4.0
@@ -18,8 +155,8 @@ MIN_EDGE: Final = 8
 MAX_EDGE: Final = 1024
 MAX_INPUT_CHANNELS: Final = 16
 """These limits bound the memory a peer can make us allocate. 16 times the size of ResNet18 is too large for a Pi."""
-_CENTRES_OPTION: Final = ",filters=centres"
-"""Ends the spec of the network that has only the centres of another's filters (`protocol.model.trained_weights`)."""
+CENTRES_OPTION: Final = ",filters=centres"
+"""Ends the spec of the network that has only the centres of another's filters (`protocol.model.method`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +283,7 @@ _SPEC: Final = re.compile(
     r"(?P<family>[a-z0-9-]{1,32}):width=(?P<width>\d(?:\.\d{1,6})?)(?:,stem=(?P<stem>\dx\d(?:s\d)?))?"
     r",input=(?P<c>\d{1,3})x(?P<h>\d{1,5})x(?P<w>\d{1,5}),classes=(?P<classes>\d{1,6})"
     r"(?:,zero=(?P<zero>\d{1,3}))?(?:,crop=(?P<crop>\d{1,3}))?(?P<group>,norm=group)?(?P<nested>,codes=nested)?"
-    rf"(?:,levels=(?P<levels>{PATTERN}))?(?P<centres>{_CENTRES_OPTION})?",
+    rf"(?:,levels=(?P<levels>{LEVELS_PATTERN}))?(?P<centres>{CENTRES_OPTION})?",
     re.ASCII,
 )
 
@@ -183,7 +320,7 @@ def parse(spec: str) -> Architecture:
         levels = Levels.parse(match["levels"])
         network = replace(network, spec=with_levels(network.spec, levels), levels=levels)
     if match["centres"]:
-        network = replace(network, spec=network.spec + _CENTRES_OPTION, layers=tuple(map(_centre_only, network.layers)))
+        network = replace(network, spec=network.spec + CENTRES_OPTION, layers=tuple(map(_centre_only, network.layers)))
     if network.spec != spec:
         raise Malformed(f"architecture {spec[:80]!r}: not canonical, expected {network.spec!r}")
     return network
@@ -203,7 +340,7 @@ def variant(network: Architecture, *, input_shape: Shape | None = None, classes:
 
 def with_levels(spec: str, levels: Levels | None) -> str:
     """Return the spec of the same network with another scale of brightness, or with none."""
-    start, centres, _ = re.sub(rf",levels={PATTERN}", "", spec).partition(_CENTRES_OPTION)
+    start, centres, _ = re.sub(rf",levels={LEVELS_PATTERN}", "", spec).partition(CENTRES_OPTION)
     return f"{start},levels={levels}{centres}" if levels else start + centres
 
 

@@ -2,7 +2,7 @@
 
 They appended metadata keys that a file had already, and gave `QLinearConv` one zero point beside a scale for each
 channel. Stored files are named by their digests, so they stay as they are, and are mended on their way out.
-They then also lose the centres that only earlier agents need (`protocol.classifier.unknown`).
+They then also lose the centres that only earlier agents need (`protocol.classifier.confidence`).
 """
 
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.protocol.classifier.unknown import file_without_centres
+from bitfleet.protocol.classifier.confidence import file_without_centres
 from bitfleet.protocol.operators.onnx_file import (
     _GRAPH,
     _INITIALIZER,

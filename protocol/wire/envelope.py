@@ -8,14 +8,14 @@ Layout: 64 signature bytes, then one msgpack map {1: wire version, 2: message ty
 so a broker can neither alter a message nor move it to another topic.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 import msgpack
 
-from bitfleet.protocol.errors import Forged, Incomplete, Malformed, Refusal, RemoteProtocolError, Unsupported
-from bitfleet.protocol.wire.messages import NUMBERS, TYPES, Message
+from bitfleet.protocol.errors import Forged, Incomplete, Malformed, Refusal, RemoteProtocolError, Replayed, Unsupported
+from bitfleet.protocol.wire.messages import GUARDED_BY_SESSION, NUMBERS, TYPES, Message
 from bitfleet.protocol.wire.schema import Int, Text, from_map, key, to_map, unpack_map
 from bitfleet.protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
 
@@ -119,3 +119,34 @@ def _message(number: int, values: dict[Any, Any]) -> Message:
 
 def _signed(topic: str, content: bytes) -> bytes:
     return DOMAIN + length_prefixed(topic) + content
+
+
+# --- Replay protection ---
+# A sender's stamps must strictly increase within each message type. Types are tracked separately because a broker
+# preserves order only within a topic. Retained messages and wills are exempt: they are redelivered by design, and the
+# newest `session` wins.
+
+Seen = Mapping[int, Stamp]
+"""The newest stamp of one sender by message type number."""
+
+NOTHING_SEEN: Final[Seen] = {}
+
+
+def admit(seen: Seen, envelope: Envelope) -> Seen:
+    """Return `seen`, updated with the stamp of `envelope`.
+
+    Raises:
+        Replayed: its stamp is not above the newest one of its type.
+    """
+    cls = type(envelope.message)
+    stamp = envelope.stamp
+    number = NUMBERS[cls]
+    newest = seen.get(number)
+    if cls in GUARDED_BY_SESSION:
+        return seen
+    if newest is not None and stamp <= newest:
+        raise Replayed(
+            f"{cls.__name__} of {envelope.sender} at boot {stamp.boot}, sequence {stamp.sequence}:"
+            f" expected above boot {newest.boot}, sequence {newest.sequence}"
+        )
+    return {**seen, number: stamp}

@@ -1,4 +1,4 @@
-"""A cursor over received bytes that checks lengths before allocating memory."""
+"""A cursor over received bytes that checks lengths before allocating memory, and variable-length integers."""
 
 import struct
 from math import isfinite
@@ -71,3 +71,36 @@ def finite(values_N: Floats, what: str) -> Floats:
 
 def _not_finite(what: str) -> Malformed:
     return Malformed(f"{what}: every value must be finite", Refusal.NOT_FINITE)
+
+
+def varint(number: int) -> bytes:
+    """Encode a non-negative integer as LEB128: seven bits per byte, lowest first, top bit set if more follow."""
+    data = bytearray()
+    while number >= 0x80:
+        data.append(number & 0x7F | 0x80)
+        number >>= 7
+    return bytes([*data, number])
+
+
+def read_varint(reader: Reader, limit: int, what: str) -> int:
+    """Read a varint of at most `limit`. `what` names it in errors.
+
+    Raises:
+        Incomplete: the data is truncated.
+        Malformed: it is above the limit, or longer than it needs to be.
+    """
+    number = 0
+    shift = 0
+    while True:
+        byte = reader.byte(what)
+        number |= (byte & 0x7F) << shift
+        if number > limit:
+            raise Malformed(f"{what}: {number} or more, expected at most {limit}")
+        if byte < 0x80:
+            break
+        shift += 7
+        if shift > 63:
+            raise Malformed(f"{what}: a number of more than nine bytes")
+    if byte == 0 and shift:
+        raise Malformed(f"{what}: {number} is written longer than it needs to be")
+    return number

@@ -5,8 +5,7 @@ from typing import Final
 
 from bitfleet.protocol.codec.payload import Content
 from bitfleet.protocol.errors import RemoteProtocolError
-from bitfleet.protocol.model.method import Method
-from bitfleet.protocol.model.trained_weights import trained_network
+from bitfleet.protocol.model.method import Method, trained_network
 from bitfleet.protocol.wire.messages import Offer
 
 BACKGROUND: Final = "background"

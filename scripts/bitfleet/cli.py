@@ -13,8 +13,7 @@ from typer.main import get_command
 
 from bitfleet.commands.research import set_research_apart
 from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, with_noun
-from bitfleet.common.encoding import replace_unprintable
-from bitfleet.common.entry import fail, importing, starting
+from bitfleet.common.entry import fail, importing, replace_unprintable, starting
 from bitfleet.common.installation import is_agent_only
 from bitfleet.common.spelling import PROGRAM, places, spell
 from bitfleet.edge.cli import run_agent_command
@@ -153,7 +152,7 @@ def _with_groups(command: Callable[..., None]) -> Callable[..., None]:
 
 def _show_version(wanted: bool) -> None:
     if wanted:
-        from bitfleet.common.version import installed_version
+        from bitfleet.common.installation import installed_version
 
         print(PROGRAM, installed_version())
         raise typer.Exit

@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.protocol.codec.plugin import decode_tensor, encode_tensor
+from bitfleet.protocol.codec.base import decode_tensor, encode_tensor
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.plugins import Plugin, PluginError, describe
 

@@ -17,7 +17,7 @@ from bitfleet.errors import as_error
 from bitfleet.model import OnProgress, StrPath, path_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.rung_names import typed_precision
+from bitfleet.protocol.model.rungs import typed_precision
 from bitfleet.results import Results, summary_of
 from bitfleet.simulating import Study
 from bitfleet.simulation import clients, comparison, pretrained_comparison

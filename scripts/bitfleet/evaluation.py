@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from bitfleet.common.number_formats import percent
-from bitfleet.common.tables import csv_text
+from bitfleet.common.text import csv_text
 from bitfleet.protocol.classifier import accuracy
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, Counts, count_results

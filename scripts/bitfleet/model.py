@@ -37,11 +37,10 @@ from bitfleet.edge.measure.quick import measure_pictures
 from bitfleet.errors import Error, as_error
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.protocol.classifier.class_names import listed
-from bitfleet.protocol.classifier.learned import LEARNED_ACCURACY
-from bitfleet.protocol.costs.ranges import as_range
+from bitfleet.protocol.classifier.metadata import LEARNED_ACCURACY
+from bitfleet.protocol.costs.cost_model import as_range
 from bitfleet.protocol.model.architecture import Shape, levels_of
-from bitfleet.protocol.model.rung_names import network_name
-from bitfleet.protocol.model.rungs import parse_rung, precision_of
+from bitfleet.protocol.model.rungs import network_name, parse_rung, precision_of
 from bitfleet.protocol.networks import PRETRAINED
 from bitfleet.protocol.operators.mending import mended
 from bitfleet.selection import Splits, evaluate_split, open_splits

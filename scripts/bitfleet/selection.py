@@ -19,8 +19,7 @@ from bitfleet.datasets.source import LabelledPictures, Stored, StoredFiles
 from bitfleet.edge.inference.sources import Item
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.protocol.classifier.class_names import listed, match, positions, quoted
-from bitfleet.protocol.model.architecture import InputShape, Shape
-from bitfleet.protocol.model.levels import Levels
+from bitfleet.protocol.model.architecture import InputShape, Levels, Shape
 
 THUMBNAIL: Final = (3, 24, 24)
 COPY_RMS: Final = 1.0

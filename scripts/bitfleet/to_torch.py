@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from bitfleet.common.entry import lacking
 from bitfleet.errors import Error, as_error
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.rung_names import network_title
+from bitfleet.protocol.model.rungs import network_title
 
 if TYPE_CHECKING:
     from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier

@@ -13,7 +13,7 @@ from bitfleet.edge.training.reference.float32 import reject_half
 from bitfleet.export.arithmetic import Coding
 from bitfleet.export.graph import Prelu
 from bitfleet.protocol.model.architecture import Shape
-from bitfleet.protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.feature_layers import cell_weights
 
 
 def tensor_of(values: npt.ArrayLike) -> Tensor:
@@ -88,7 +88,7 @@ class ShiftedPReLU(nn.PReLU):
 
 
 class RootsAndLayout(nn.Module):
-    """The pooling of `protocol.model.pooling`. ONNX has no adaptive pooling, so a matrix averages the grid's cells."""
+    """The pooling of a `FEATURES` layer. ONNX has no adaptive pooling, so a matrix averages the grid's cells."""
 
     cells_PG: Tensor
 

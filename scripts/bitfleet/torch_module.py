@@ -18,7 +18,7 @@ from bitfleet.export.graph import FoldedFloat, FoldedInteger, Graph, float_numbe
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import INPUT_STEP, Architecture, Kind, Layer, Tensors
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.networks.builder import LAYOUT
+from bitfleet.protocol.networks.spec import LAYOUT
 from bitfleet.torch_blocks import Row, add_at, group_rows, run_rows
 from bitfleet.torch_layers import Add, Quantize, QuantizeSums, RootsAndLayout, ShiftedPReLU, tensor_of
 

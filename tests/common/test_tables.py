@@ -2,7 +2,7 @@
 
 import pytest
 
-from bitfleet.common.tables import csv_text
+from bitfleet.common.text import csv_text
 from bitfleet.datasets.csv_text import numbered_rows
 
 

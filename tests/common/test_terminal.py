@@ -8,8 +8,7 @@ from rich.console import Console
 from rich.text import Text
 
 from bitfleet.common.number_formats import plural
-from bitfleet.common.spinner import spinner
-from bitfleet.common.terminal import Table, console, say
+from bitfleet.common.terminal import Table, console, say, spinner
 from bitfleet.protocol.text import printable
 
 REASON = "refused twice: the lens is dirty, and every second picture is of the inside of the cupboard"

@@ -34,8 +34,8 @@ from bitfleet.protocol.codec.floats import Half
 from bitfleet.protocol.codec.payload import Content, decode
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.wire.enrolment import split_token
 from bitfleet.protocol.wire.envelope import DOMAIN, open_envelope
+from bitfleet.protocol.wire.membership import split_token
 from bitfleet.protocol.wire.messages import TYPES, Birth, Decline, DeclineReason, Manifest, State, Status
 from bitfleet.protocol.wire.schema import from_map
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey

@@ -10,7 +10,7 @@ from kit import Vector, facts, label, vectors, vectors_of_all
 from test_vectors import body_of
 
 from bitfleet.protocol.errors import Forged
-from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.membership import join_bytes
 from bitfleet.protocol.wire.release import check_release, sign_release
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 

@@ -42,23 +42,29 @@ from bitfleet.protocol.codec.range_coder import RangeCoder
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.codec.rotation import blocks, signs, stream, unrotated
 from bitfleet.protocol.codec.together import Floats, GroupCodec, Halves, Ranges
-from bitfleet.protocol.codec.varint import read_varint, varint
 from bitfleet.protocol.errors import Refusal, RemoteProtocolError, Replayed
 from bitfleet.protocol.model import weight_patch
 from bitfleet.protocol.model.architecture import Architecture, InputShape
 from bitfleet.protocol.model.base_model import apply_step
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import parse
-from bitfleet.protocol.privacy import masked_sums, votes
-from bitfleet.protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
+from bitfleet.protocol.privacy import masked_payloads, votes
+from bitfleet.protocol.privacy.masked_payloads import terms_of_sums
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum, masked, sum_of_masks
-from bitfleet.protocol.privacy.sealing import HelperKey, Origin, check_boxes, check_helper, introduce
-from bitfleet.protocol.privacy.terms import terms_of_sums
+from bitfleet.protocol.privacy.sealing import (
+    DeviceSet,
+    HelperKey,
+    Origin,
+    SetRefused,
+    check_boxes,
+    check_helper,
+    introduce,
+    open_seeds,
+)
 from bitfleet.protocol.wire.chunks import chunk_count, from_bitmap, to_bitmap
-from bitfleet.protocol.wire.envelope import Envelope, Stamp, only, open_envelope, seal
+from bitfleet.protocol.wire.envelope import NOTHING_SEEN, Envelope, Stamp, admit, only, open_envelope, seal
 from bitfleet.protocol.wire.messages import TYPES, Helper, Offer
-from bitfleet.protocol.wire.reader import Reader
-from bitfleet.protocol.wire.replay import NOTHING_SEEN, admit
+from bitfleet.protocol.wire.reader import Reader, read_varint, varint
 from bitfleet.protocol.wire.schema import from_map, to_map
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 
@@ -288,12 +294,12 @@ def test_sums_are_those_of_their_pictures(vector: Vector) -> None:
 def test_masks_hide_sums(vector: Vector) -> None:
     """BF-136, BF-137."""
     seeds = [bytes.fromhex(seed) for seed in vector["seeds"]]
-    header, lanes = masked_sums.read(bytes.fromhex(vector["bytes"]))
+    header, lanes = masked_payloads.read_masked_sums(bytes.fromhex(vector["bytes"]))
     assert (header.inputs, header.classes) == (vector["features"], len(vector["classes"]))
     total = MaskedSum(header.lanes)
     total.add(lanes)
     total.subtract(sum_of_masks(seeds, header.lanes))
-    sums = masked_sums.total_of(total.totals(), header.inputs, header.classes)
+    sums = masked_payloads.sums_from_totals(total.totals(), header.inputs, header.classes)
     assert sums.products_II[np.triu_indices(vector["features"])].tolist() == vector["products"]
     assert [
         {"class": label, "fold": fold, "pictures": count, "sums": sums.labelled[label, fold].tolist()}
@@ -309,7 +315,7 @@ def test_masks_hide_sums(vector: Vector) -> None:
     origin = Origin("home", "", 4, bytes(16), 32, "pi-07", "t1", b"", bytes.fromhex(vector["terms"]))
     key = SigningKey(bytes(32))
     helpers = [introduce(key, "home", name, HelperKey.generate().public) for name in "ab"[: len(seeds)]]
-    assert masked_sums.mask(header, sums, helpers, origin, key, b"".join(seeds))[0].hex() == vector["bytes"]
+    assert masked_payloads.mask_sums(header, sums, helpers, origin, key, b"".join(seeds))[0].hex() == vector["bytes"]
 
 
 @every(vectors("3-payloads/held-out.json"))
@@ -510,7 +516,7 @@ def test_invalid_sums_are_rejected_with_their_error_code(vector: Vector) -> None
 def test_invalid_masked_sums_are_rejected_with_their_error_code(vector: Vector) -> None:
     """BF-136."""
     with pytest.raises(RemoteProtocolError) as caught:
-        masked_sums.read(bytes.fromhex(vector["bytes"]))
+        masked_payloads.read_masked_sums(bytes.fromhex(vector["bytes"]))
     assert caught.value.refusal == vector["refusal"]
 
 

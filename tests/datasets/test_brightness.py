@@ -14,8 +14,7 @@ from bitfleet.datasets.source_levels import LevelsFinder, files_of
 from bitfleet.edge.training import remembered_pictures
 from bitfleet.protocol import networks
 from bitfleet.protocol.errors import Malformed
-from bitfleet.protocol.model.architecture import InputShape
-from bitfleet.protocol.model.levels import Levels
+from bitfleet.protocol.model.architecture import InputShape, Levels
 
 SPEC = "cnn4:width=0.25,input=1x8x8,classes=2"
 TWELVE_BITS = Levels(0, 4096)

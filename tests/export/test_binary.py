@@ -19,7 +19,7 @@ from bitfleet.protocol import operators
 from bitfleet.protocol.model.architecture import INPUT, Architecture, Kind, Norm, Tensors
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import binary18, cnn4, mobile, resnet18
-from bitfleet.protocol.networks.builder import Builder
+from bitfleet.protocol.networks.spec import Builder
 
 _binary = pytest.importorskip("bitfleet.protocol.operators._binary", reason="no C compiler was there at installation")
 

@@ -15,7 +15,7 @@ from bitfleet.export.reference import FloatNetwork, IntegerNetwork, reference_of
 from bitfleet.protocol.model.architecture import INPUT, Architecture, Kind, Layer, Norm, Tensors
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.networks import FAMILIES, cnn4, parse
-from bitfleet.protocol.networks.builder import Builder
+from bitfleet.protocol.networks.spec import Builder
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

@@ -21,9 +21,8 @@ from bitfleet.export.check import export_model
 from bitfleet.export.errors import ExportError
 from bitfleet.export.prediction import Figure, Measurement, predict, read_measured
 from bitfleet.protocol import networks
+from bitfleet.protocol.costs.cost_model import Source, relative_time
 from bitfleet.protocol.costs.energy import bops, inference_energy
-from bitfleet.protocol.costs.inference import Source
-from bitfleet.protocol.costs.speed import relative_time
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
 from bitfleet.protocol.networks import cnn4, resnet18

@@ -17,8 +17,7 @@ from bitfleet.export.writer import attach_metadata, check_valid, parse, read_met
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.confidence import Centres
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.targets import rewritten
-from bitfleet.protocol.targets.forms import TARGETS
+from bitfleet.protocol.targets import TARGETS, rewritten
 
 SPEC = "resnet18-layout:width=0.125,stem=7x7,input=3x48x64,classes=4,zero=114"
 NETWORK, W8A8 = networks.parse(SPEC), Precision(8, 8)

@@ -16,10 +16,10 @@ from bitfleet.export.describe import describe
 from bitfleet.export.errors import ExportError
 from bitfleet.export.shapes import shape_faults
 from bitfleet.export.writer import attach_metadata, check_valid, parse, read_metadata
-from bitfleet.protocol.classifier.unknown import without_centres
+from bitfleet.protocol.classifier.confidence import without_centres
 from bitfleet.protocol.model.precision import OF_AGENTS
 from bitfleet.protocol.operators.mending import mended
-from bitfleet.protocol.targets.exact_file import ExactFile
+from bitfleet.protocol.targets import ExactFile
 
 NARROW = "resnet18:width=0.0625,stem=3x3,input=1x32x32,classes=10"
 STORED = {

@@ -22,7 +22,7 @@ from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import CHECK_EVERY_S, Problem
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import MAIN
-from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.classifier.sums_patch import SumsUpload
 from bitfleet.protocol.wire.messages import TELEMETRY_S, Message, ModelOffer, Offer, RoundState
 from bitfleet.simulation.local.in_process import Clock
 

@@ -17,8 +17,8 @@ from bitfleet.aggregator.transport.mqtt.broker import BrokerError, BrokerUrl
 from bitfleet.edge.connection.join import join
 from bitfleet.edge.connection.membership import load_membership
 from bitfleet.edge.connection.trust import Trust
-from bitfleet.protocol.wire.enrolment import join_bytes, split_token
 from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.membership import join_bytes, split_token
 from bitfleet.protocol.wire.messages import Telemetry
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.topics import Topics

@@ -26,11 +26,11 @@ from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.networks import resnet18
-from bitfleet.protocol.privacy import masked_sums
-from bitfleet.protocol.privacy.device_set import DeviceSet, open_seeds
-from bitfleet.protocol.privacy.masked_update import read
+from bitfleet.protocol.privacy import masked_payloads
+from bitfleet.protocol.privacy.masked_payloads import read_masked_votes
 from bitfleet.protocol.privacy.masks import MaskedSum, sum_of_masks
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.privacy.sealing import DeviceSet, open_seeds
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.simulation.local.processes import AggregatorApi, Children
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -106,9 +106,9 @@ def test_a_solved_classifier_is_that_of_all_pictures_on_one_device(tmp_path: Pat
     with solved_fleet(tmp_path / "masked", masked, pictures) as (state, api, heard):
         digest = api.get("/api/v1/models/1")["digest"]
         stored = [path.read_bytes()[:4] for path in state.rglob("*") if path.is_file()]
-    assert sum(data.startswith(masked_sums.MAGIC) for data in heard) == len(pictures)
+    assert sum(data.startswith(masked_payloads.SUMS_MAGIC) for data in heard) == len(pictures)
     assert not any(data.startswith(feature_sums.MAGIC) for data in heard)
-    assert not {feature_sums.MAGIC, masked_sums.MAGIC} & set(stored)
+    assert not {feature_sums.MAGIC, masked_payloads.SUMS_MAGIC} & set(stored)
     with solved_fleet(tmp_path / "plain", SOLVED, {"attic": dict.fromkeys(KINDS, slice(0, 9))}) as (_, api, _):
         assert api.get("/api/v1/models/1")["digest"] == digest
 
@@ -166,7 +166,7 @@ def unmasked(state: Path, helper: Path) -> tuple[list[bytes], list[bytes]]:
     assert not note
     secrets, sent = [], []
     for member, seed in zip(devices.members, open_seeds(devices, opened.key, devices.fleet, 3, None), strict=True):
-        lanes = read(blobs.get(member.digest.hex()), devices.lane_bits)[1]
+        lanes = read_masked_votes(blobs.get(member.digest.hex()), devices.lane_bits)[1]
         votes = MaskedSum(devices.lanes)
         votes.add(lanes)
         votes.subtract(sum_of_masks([seed], devices.lanes))

@@ -22,7 +22,7 @@ from bitfleet.edge.connection.locator import Locator, Moved
 from bitfleet.edge.connection.membership import Membership, device_key, load_membership
 from bitfleet.edge.settings.config import Config
 from bitfleet.protocol.errors import RemoteProtocolError
-from bitfleet.protocol.wire.locating import decode_beacon, encode_beacon, prove_identity
+from bitfleet.protocol.wire.membership import decode_beacon, encode_beacon, prove_identity
 from bitfleet.protocol.wire.signing import SigningKey
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, needs_mosquitto]

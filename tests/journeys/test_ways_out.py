@@ -20,7 +20,7 @@ from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import OF_AGENTS, Precision
 from bitfleet.protocol.networks import PRETRAINED, parse
-from bitfleet.protocol.targets.forms import TARGETS
+from bitfleet.protocol.targets import TARGETS
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.simulation.local.photo_fleet import link
 from bitfleet.simulation.local.processes import bitfleet_command

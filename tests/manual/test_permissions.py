@@ -18,7 +18,7 @@ from bitfleet.aggregator.roles import GIVEN
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.edge.connection.join import Pending, join
 from bitfleet.edge.connection.trust import FLEET, Trust
-from bitfleet.protocol.wire.enrolment import join_bytes, split_token
+from bitfleet.protocol.wire.membership import join_bytes, split_token
 from bitfleet.protocol.wire.signing import SigningKey
 from docs import http_api, permissions
 

@@ -42,8 +42,8 @@ from bitfleet.aggregator.storage.feed import watch_changes
 from bitfleet.cli import command_of
 from bitfleet.commands.table import COMMANDS
 from bitfleet.protocol.wire.messages import AgentOffer, Birth, Decline, DeclineReason, Offer, Telemetry
+from bitfleet.protocol.wire.release import SlotContents
 from bitfleet.protocol.wire.schema import Text
-from bitfleet.protocol.wire.slot import Contents
 
 EXAMPLES = settings(max_examples=4, derandomize=True, database=None, phases=[Phase.generate])
 """Each example fills every field and reads every output, so a few are enough."""
@@ -129,7 +129,7 @@ class Place:
         shared, number, tester = self.fleet.shared, next(self.number), self.fleet.devices["tester"]
         digest = shared.blobs.put(str(number).encode())
         plan = Plan(shares=(1.0,), tolerance=0.0, soak_s=1.0)
-        contents = Contents(f"0.2.{number}", "arm64", "3.13", commit)
+        contents = SlotContents(f"0.2.{number}", "arm64", "3.13", commit)
         rollout.add_agent(shared, contents.version, contents, digest, 1, bytes(64), plan)
         rollout.advance(shared)
         self.fleet.deliver()

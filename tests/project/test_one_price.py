@@ -32,7 +32,7 @@ from bitfleet.model import Measurement, Rung
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import Budget
-from bitfleet.protocol.costs.inference import Inference, Source, predict_reading
+from bitfleet.protocol.costs.cost_model import Inference, Source, predict_reading
 from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
 from bitfleet.protocol.wire.ladder import LadderListing, TimingFile

@@ -26,9 +26,9 @@ from bitfleet.aggregator.api.time_zones import local_zone, zone_of
 from bitfleet.aggregator.errors import DISK_FULL, NO_DATABASE, storage_failure
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.datasets import DataError
 from bitfleet.datasets.load import load
-from bitfleet.datasets.memory_limit import usable_memory_bytes
 from bitfleet.edge.connection.join import join_command
 from bitfleet.edge.measure.meters.base import Absent
 from bitfleet.edge.measure.meters.hwmon import HwmonSensor

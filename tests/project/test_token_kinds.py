@@ -12,8 +12,7 @@ from bitfleet.aggregator.api import users
 from bitfleet.aggregator.api.client import find
 from bitfleet.aggregator.members import joining
 from bitfleet.edge.commands.options import Token
-from bitfleet.protocol.wire.enrolment import join_token
-from bitfleet.protocol.wire.token_kinds import is_join_token, is_user_token
+from bitfleet.protocol.wire.membership import is_join_token, is_user_token, join_token
 
 USERS, JOIN = "u" * 43, join_token("j" * 32, "f" * 43)
 app = typer.Typer()

@@ -59,7 +59,7 @@ def test_a_planted_bug_is_found_and_reported(tmp_path: Path) -> None:
     """In a copy of the repository, the decoder accepts overlong numbers, which BF-073 forbids."""
     for part in ("scripts/bitfleet", "scripts/lib", "tests/conformance", "tests/golden"):
         shutil.copytree(ROOT / part, tmp_path / part, ignore=shutil.ignore_patterns("__pycache__"))
-    broken = tmp_path / "scripts/bitfleet/protocol/codec/varint.py"
+    broken = tmp_path / "scripts/bitfleet/protocol/wire/reader.py"
     rule = "if byte == 0 and shift:"
     assert rule in broken.read_text()
     broken.write_text(broken.read_text().replace(rule, "if False:"))

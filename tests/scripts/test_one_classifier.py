@@ -17,8 +17,8 @@ from bitfleet.edge.camera.library import Library
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.learning import birth_of
 from bitfleet.learning.fleets import fleet_settings
+from bitfleet.protocol.classifier.class_names import split_question
 from bitfleet.protocol.classifier.linear import Counts, count_results
-from bitfleet.protocol.classifier.questions import split
 from bitfleet.simulation.local.in_process import Aggregator
 from bitfleet.simulation.local.lone_device import LoneDevice
 
@@ -55,7 +55,7 @@ def camera_counts(state, pictures) -> Counts:
         pass
     results = []
     for file in pictures.glob("*/*"):
-        question, label = split(file.parent.name)
+        question, label = split_question(file.parent.name)
         known = learner.of(question)
         outputs = learner.model.run(read_picture(file, learner.model.input_shape))
         (answer,) = known.predict(outputs, learner.model, min_confidence=0).answers_N

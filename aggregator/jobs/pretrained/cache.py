@@ -18,7 +18,7 @@ import numpy as np
 
 from bitfleet import aggregator, export, protocol
 from bitfleet.common.files.cache import NETWORKS, Area, optional_folder
-from bitfleet.common.version import installed_version
+from bitfleet.common.installation import installed_version
 from bitfleet.export.cache_folder import read_entry, source_digest, write_entry
 
 MAX_BYTES: Final = 400_000_000

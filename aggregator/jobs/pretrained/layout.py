@@ -18,9 +18,9 @@ from bitfleet.export.reference import FloatNetwork
 from bitfleet.export.weights import Weights
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
-from bitfleet.protocol.model.pooling import cell_weights, roots_of
+from bitfleet.protocol.model.feature_layers import cell_weights, roots_of
 from bitfleet.protocol.model.precision import FP32
-from bitfleet.protocol.networks.builder import LAYOUT
+from bitfleet.protocol.networks.spec import LAYOUT
 
 PICTURES: Final = 16
 REACH: Final = 3.0

@@ -37,9 +37,9 @@ from bitfleet.export.weights import Weights
 from bitfleet.protocol.codec.payload import MAGIC
 from bitfleet.protocol.model.architecture import Role, Shape
 from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED
-from bitfleet.protocol.networks.builder import CLASSIFIER
 from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
 from bitfleet.protocol.networks.pretrained import Source
+from bitfleet.protocol.networks.spec import CLASSIFIER
 
 MAIN: Final = "main"
 _PART: Final = r"[A-Za-z0-9][\w.-]*"

@@ -13,7 +13,7 @@ from bitfleet.export.read_back import EIGHT_BITS, ExportedModel, exported_facts,
 from bitfleet.export.usage import read_class_names
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.class_names import class_list_error
-from bitfleet.protocol.classifier.fine_tuning import START_FINE_TUNED, is_fine_tuned
+from bitfleet.protocol.classifier.metadata import START_FINE_TUNED, is_fine_tuned
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Precision

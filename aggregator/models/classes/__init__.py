@@ -31,13 +31,13 @@ from bitfleet.aggregator.storage import columns, entries, outbox
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession, per_job
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Round
-from bitfleet.protocol.classifier import questions
+from bitfleet.protocol.classifier import class_names
 from bitfleet.protocol.classifier.class_names import (
+    ask_about_unknown,
     class_list_error,
     listed,
     match,
     positions,
-    question,
     quoted,
     same_names,
     simplified,
@@ -156,7 +156,7 @@ def joined(session: JobSession) -> dict[int, int]:
 
 def same_facts(session: JobSession) -> dict[str, str]:
     """Return the metadata from which a camera learns of merged and removed classes."""
-    return questions.encode_same(joined(session) | dict.fromkeys(ignored(session), questions.REMOVED))
+    return class_names.encode_same(joined(session) | dict.fromkeys(ignored(session), class_names.REMOVED))
 
 
 def ignored(session: JobSession) -> tuple[int, ...]:
@@ -426,7 +426,7 @@ def _message(found: ClassList, own: tuple[str, ...], fold_order: int) -> Classes
     """Build the message for a device with these names. Only here is it known whether the list can grow."""
     if isinstance(found, GrowingList):
         return Classes(found.summed(own), found.asked(own)[:400], fold_order)
-    return Classes(found.names, question(own, found.names)[:400])
+    return Classes(found.names, ask_about_unknown(own, found.names)[:400])
 
 
 def _tell(session: JobSession, context: JobContext, device: str, message: Classes) -> None:

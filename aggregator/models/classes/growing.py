@@ -22,17 +22,20 @@ from bitfleet.common.spelling import spell
 from bitfleet.protocol.classifier.class_names import (
     MAX_BYTES,
     class_list_error,
+    is_ambiguous,
     is_number,
+    is_unsorted,
     match,
     packed_bytes,
+    qualified_name,
+    question_of,
     quoted,
     same_names,
     simplified,
+    split_question,
     vacant,
 )
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
-from bitfleet.protocol.classifier.questions import qualified, question_of, split
-from bitfleet.protocol.classifier.unsorted import is_ambiguous, is_unsorted
 from bitfleet.protocol.wire.messages import ClassSource
 
 COMMAND: Final = spell("classes")
@@ -316,7 +319,7 @@ class GrowingList(ClassList):
             ValueError: there is no such class, or it cannot have this name.
         """
         at = self.same[self._place_of_class(name)]
-        title = title if question_of(title) else qualified(split(self.titles[at])[0], title)
+        title = title if question_of(title) else qualified_name(split_question(self.titles[at])[0], title)
         other = self.place(title)
         if other is not None and self.same[other] != at:
             raise ValueError(

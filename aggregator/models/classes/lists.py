@@ -8,13 +8,13 @@ from typing import Final
 
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.classifier.class_names import (
+    ask_about_unknown,
     class_list_error,
     is_number,
     listed,
     match,
     nearest,
     positions,
-    question,
     quoted,
     same_names,
     simplified,
@@ -35,7 +35,7 @@ class ClassList:
     def question(self, device: Device) -> str:
         """Return the question for the operator about a device's classes, or an empty string."""
         is_numbered = device.info_or_blank.class_source == ClassSource.NUMBERS
-        return (is_numbered and self.of_numbers) or question(own_names(device), self.names)
+        return (is_numbered and self.of_numbers) or ask_about_unknown(own_names(device), self.names)
 
     @property
     def classes(self) -> dict[int, str]:

@@ -8,7 +8,7 @@
 `fedaq.FedAq` divides one budget of the whole fleet. In fine-tuning, each device has its own, and most of it goes into
 computing. A device therefore sends fewer bits only if that pays for one more of the run's rounds.
 
-Fine-tuning may also train only the centres of filters (`protocol.model.trained_weights`), which makes updates smaller.
+Fine-tuning may also train only the centres of filters (`protocol.model.method`), which makes updates smaller.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,12 +23,11 @@ from bitfleet.aggregator.planner.bits.policy import HIGHEST, Downlink, Policy, P
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.inputs import DeviceState, JobSettings
 from bitfleet.protocol.codec.recipe import Recipe
-from bitfleet.protocol.costs.channel import Channel
 from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.costs.traffic import Channel
 from bitfleet.protocol.model.architecture import Norm, Role, Tensors
-from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.method import CENTRES_CAPABILITY, Method
 from bitfleet.protocol.model.rungs import parse_rung, precision_of
-from bitfleet.protocol.model.trained_weights import CAPABILITY
 from bitfleet.protocol.networks.resnet import RESNET18
 
 CHANNEL: Final = Channel()
@@ -256,4 +255,4 @@ def wants_centres(job: JobSettings, rung: str, *, is_constrained: bool) -> bool:
 
 
 def all_support_centres(devices: Iterable[DeviceState]) -> bool:
-    return all(CAPABILITY in row.info.codecs for row in devices)
+    return all(CENTRES_CAPABILITY in row.info.codecs for row in devices)

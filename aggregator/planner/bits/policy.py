@@ -11,7 +11,7 @@ import numpy as np
 
 from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, encode
 from bitfleet.protocol.codec.recipe import Recipe
-from bitfleet.protocol.costs.channel import Channel
+from bitfleet.protocol.costs.traffic import Channel
 from bitfleet.protocol.errors import Unsupported
 from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
 from bitfleet.protocol.model.precision import FP32, Float32

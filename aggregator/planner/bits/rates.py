@@ -72,7 +72,7 @@ class FedDq:
 
     L. Qu, S. Song, C.-Y. Tsui, "FedDQ: Communication-Efficient Federated Learning with Descending Quantization",
     GLOBECOM 2022, arXiv 2110.02291: every tensor gets b = ⌈log2(range/resolution)⌉ bits. Each device works this out
-    locally (`protocol.codec.step`). We do not enforce a minimum of two bits for ranges below the step.
+    locally (`protocol.codec.uniform`). We do not enforce a minimum of two bits for ranges below the step.
     """
 
     resolution: float

@@ -19,8 +19,8 @@ import numpy as np
 
 from bitfleet.aggregator.planner.inputs import JobSettings
 from bitfleet.protocol import networks
+from bitfleet.protocol.codec.base import FALLBACK_RECIPE
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode
-from bitfleet.protocol.codec.plugin import FALLBACK_RECIPE
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Role

@@ -15,9 +15,9 @@ from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
 from bitfleet.aggregator.planner.rungs import reasons
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code, at_least
 from bitfleet.protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
-from bitfleet.protocol.costs.inference import Source, daily_j
+from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.limits import ENERGY
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 PREDICTION_MARGIN: Final = 1.5
 """A precision that a device has not run may take this many times its predicted energy. Predictions for a type of

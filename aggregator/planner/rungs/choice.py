@@ -47,8 +47,8 @@ from bitfleet.aggregator.planner.rungs.reasons import (
     describe,
 )
 from bitfleet.aggregator.planner.solver import Choice, Infeasible, solve
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.day import Day
-from bitfleet.protocol.costs.inference import Source
 from bitfleet.protocol.costs.limits import ENERGY, LATENCY
 from bitfleet.protocol.model.precision import Precision
 

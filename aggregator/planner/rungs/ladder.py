@@ -52,7 +52,7 @@ from bitfleet.aggregator.planner.rungs.savings import savings
 from bitfleet.aggregator.planner.rungs.standing import LEAD_POINTS, RungStatus, credited_accuracies, objections_for
 from bitfleet.aggregator.planner.rungs.traffic import Traffic, with_downloads
 from bitfleet.protocol.costs.budget import BURST_S, most_pictures
-from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, MEMORY
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.model.rungs import needs_training, network_of, parse_rung

@@ -9,8 +9,8 @@ from bitfleet.aggregator.planner.records import DeviceInfo
 from bitfleet.common.number_formats import figure, plural
 from bitfleet.protocol.costs.backends import CPU, Choice, choose
 from bitfleet.protocol.costs.boards import board_of
-from bitfleet.protocol.costs.inference import CostModel, Inference
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.costs.cost_model import CostModel, Inference
+from bitfleet.protocol.model.rungs import RungNamer
 from bitfleet.protocol.wire.messages import Backend, Cost, EnergySource
 
 LEAST_BUSY: Final = 0.02
@@ -82,8 +82,8 @@ def inferences(
         processor: the name that the device reports.
         measured_mj: measured energy, by precision.
         measured_ms: measured latency, by precision.
-        relative: each precision's latency relative to W8A8 (`protocol.costs.speed`).
-        multiply_adds: the network's operations per inference, weighted by `protocol.costs.speed.work`.
+        relative: each precision's latency relative to W8A8 (`protocol.costs.cost_model`).
+        multiply_adds: the network's operations per inference, weighted by `protocol.costs.cost_model.work`.
         modelled_mj: energy that the device derived from processor time, by precision.
         kernel_speed_up: what its kernels gain at W8A8.
     """

@@ -18,17 +18,24 @@ from bitfleet.aggregator.planner.rungs.measurements import inferences
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.costs.cost_model import (
+    ENGINE_STEP,
+    Inference,
+    Source,
+    pytorch_inferences,
+    relative_size,
+    relative_time,
+    speed_up,
+    training_work,
+    weighted_multiply_adds,
+)
 from bitfleet.protocol.costs.day import Day, Part
 from bitfleet.protocol.costs.energy import MJ_PER_J, backbone_bytes, model_bytes
-from bitfleet.protocol.costs.inference import Inference, Source
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
-from bitfleet.protocol.costs.speed import ENGINE_STEP, relative_size, relative_time, speed_up, work
 from bitfleet.protocol.costs.training_memory import ENGINE
-from bitfleet.protocol.costs.training_time import pytorch_inferences, training_work
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.rung_names import RungNamer
-from bitfleet.protocol.model.rungs import network_of, parse_rung
+from bitfleet.protocol.model.rungs import RungNamer, network_of, parse_rung
 
 _CLEARLY_SLOWER: Final = 1.5
 """A rung that is predicted to take this many times the limit is not worth a trial. Predictions err by a quarter."""
@@ -224,7 +231,7 @@ class Common:
 
     @cached_property
     def _work(self) -> Callable[[str], int]:
-        return cache(lambda processor: work(board_of(processor), self.network))
+        return cache(lambda processor: weighted_multiply_adds(board_of(processor), self.network))
 
     def inferences(self, member: Member) -> dict[str, Inference]:
         """Return the cost of an inference on a device, by precision."""

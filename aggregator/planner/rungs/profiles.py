@@ -21,7 +21,7 @@ from bitfleet.aggregator.planner.bits.recipes import training_options
 from bitfleet.aggregator.planner.inputs import DeviceState, JobSettings
 from bitfleet.aggregator.planner.rungs.choice import Decision
 from bitfleet.aggregator.planner.rungs.options import PRIOR_FP32, UNIT, Common, Expected, Member
-from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.model.precision import Precision
 
 WEIGHT_LOSS: Final = MappingProxyType(

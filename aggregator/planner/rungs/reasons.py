@@ -11,10 +11,10 @@ from math import ceil, floor, log10
 from typing import Final
 
 from bitfleet.common.number_formats import figure, span
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.day import Day
-from bitfleet.protocol.costs.inference import Source
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import RungNamer
 
 
 class Code(StrEnum):

@@ -6,10 +6,9 @@ from typing import Final
 
 from bitfleet.aggregator.planner.records import DeviceChoice, Saving
 from bitfleet.aggregator.planner.rungs.options import EQUAL, Common, Member
-from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.rung_names import RungNamer
-from bitfleet.protocol.model.rungs import precision_of
+from bitfleet.protocol.model.rungs import RungNamer, precision_of
 
 LEAST_MJ: Final = 1e-6
 """A device may report any energy, and ratios must stay finite."""

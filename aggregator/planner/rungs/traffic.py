@@ -14,7 +14,7 @@ from typing import Final
 from bitfleet.aggregator.planner.inputs import DeviceState, JobSettings
 from bitfleet.aggregator.planner.rungs.options import Member
 from bitfleet.protocol.classifier import sums_patch
-from bitfleet.protocol.costs.label_traffic import LabelTraffic
+from bitfleet.protocol.costs.traffic import LabelTraffic
 from bitfleet.protocol.model import weight_patch
 
 MONTH_DAYS: Final = 30

@@ -16,10 +16,10 @@ from bitfleet.common.number_formats import figure
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.backends import CPU
 from bitfleet.protocol.costs.budget import BURST_S, DAY_S
+from bitfleet.protocol.costs.cost_model import inferences_per_sample, training_work
 from bitfleet.protocol.costs.energy import MJ_PER_J
-from bitfleet.protocol.costs.training_time import inferences_per_sample, training_work
+from bitfleet.protocol.model.method import centres_of
 from bitfleet.protocol.model.rungs import network_of, parse_rung
-from bitfleet.protocol.model.trained_weights import centres_of
 from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET
 
 GOOD_PART: Final = 0.5

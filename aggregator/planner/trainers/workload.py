@@ -10,7 +10,7 @@ from bitfleet.aggregator.planner.rungs.measurements import reported
 from bitfleet.aggregator.planner.runs import Schedule
 from bitfleet.aggregator.planner.trainers.cost import LEAST_STEPS, PassCost, RoundCosts
 from bitfleet.protocol.costs.backends import CPU
-from bitfleet.protocol.costs.training_time import inferences_per_sample, training_work
+from bitfleet.protocol.costs.cost_model import inferences_per_sample, training_work
 from bitfleet.protocol.model.rungs import network_of, parse_rung
 
 LEAST_SHARE: Final = 0.2

@@ -15,10 +15,9 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict, Field, computed_field
 
 from bitfleet.common.number_formats import plural
-from bitfleet.protocol.classifier.accuracy import APPLIES_TO, Claim, are_most
-from bitfleet.protocol.classifier.few_pictures import ADVICE, TOO_FEW
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO, TOO_FEW, TOO_FEW_ADVICE, Claim, are_most
 from bitfleet.protocol.classifier.gain import FEW_GROUPS, with_range
-from bitfleet.protocol.classifier.grouping import Grouping
+from bitfleet.protocol.classifier.held_out import Grouping
 
 GROUPED_SHARE: Final = 0.25
 """Whole days or objects must cover this share of the pictures to stand for the fleet."""
@@ -107,7 +106,7 @@ class ModelAccuracy(BaseModel):
     @property
     def caveats(self) -> list[str]:
         if self.has_small_classes:
-            return [ADVICE]
+            return [TOO_FEW_ADVICE]
         found = []
         if self.previous_basis:
             before = self.model_copy(update={"basis": self.previous_basis}).applies_to

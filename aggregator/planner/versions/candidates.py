@@ -6,7 +6,7 @@ from typing import Final
 
 from bitfleet.aggregator.planner.runs import Run
 from bitfleet.aggregator.planner.versions.coverage import TOLERANCE
-from bitfleet.protocol.classifier.difference import Difference
+from bitfleet.protocol.classifier.gain import Difference
 from bitfleet.protocol.classifier.held_out import Score
 
 ENOUGH_DEVICES: Final = 50

@@ -12,8 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.protocol.classifier.flip_probe import Cell
-from bitfleet.protocol.classifier.flips import Turn
+from bitfleet.protocol.classifier.flips import Cell, Turn
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, Float64, layout_ridge
 
 LEAST_PICTURES: Final = 8

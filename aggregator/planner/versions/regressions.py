@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
-from bitfleet.protocol.classifier.difference import Difference
+from bitfleet.protocol.classifier.gain import Difference
 from bitfleet.protocol.stored import from_stored
 
 FALL_POINTS: Final = 10.0

@@ -30,8 +30,8 @@ from bitfleet.common.number_formats import plural
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.errors import Malformed
-from bitfleet.protocol.privacy import masked_sums
-from bitfleet.protocol.privacy.masked_sums import MaskedSumsHeader
+from bitfleet.protocol.privacy import masked_payloads
+from bitfleet.protocol.privacy.masked_payloads import MaskedSumsHeader
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum
 from bitfleet.protocol.wire.messages import Manifest, Offer
 
@@ -44,14 +44,14 @@ class MaskedTotal(FeatureTotal):
         self._headers = dict[str, MaskedSumsHeader]()
 
     def lanes_in(self, device: str, payload: bytes) -> memoryview:
-        self._headers[device], lanes = masked_sums.read(payload)
+        self._headers[device], lanes = masked_payloads.read_masked_sums(payload)
         self.parts.append(Part(_state(device, self._headers[device]), 1, device))
         return lanes
 
     def add_unmasked(self, total: MaskedSum, count: int) -> None:  # noqa: ARG002
         """Raises RemoteProtocolError if the total is impossible: a device or a helper has sent wrong numbers."""
         first = next(iter(self._headers.values()))
-        self._unmasked = masked_sums.total_of(total.totals(), first.inputs, first.classes)
+        self._unmasked = masked_payloads.sums_from_totals(total.totals(), first.inputs, first.classes)
 
     @cached_property
     def sums(self) -> FeatureSums:
@@ -90,7 +90,7 @@ class MaskedTotal(FeatureTotal):
 class MaskedSolve(Solve):
     """Often only one device changes between two rounds, so the difference of their totals would reveal its sums."""
 
-    helpers_need = masked_sums.CAPABILITY
+    helpers_need = masked_payloads.MASKED_SUMS
     total_reveals = True
     is_patient = False
 
@@ -116,10 +116,10 @@ class MaskedSolve(Solve):
         assert known is not None, "devices are asked for sums over classes that are known"
         move = entries.NEXT_NETWORK.get(session)
         network = networks.parse(move.architecture) if move and candidates.of_next_network(session) else job.network
-        return masked_sums.lanes_of(feature_shape(network).inputs, len(known.names))
+        return masked_payloads.lanes_of_sums(feature_shape(network).inputs, len(known.names))
 
     def why_unable(self, job: Job, device: Device) -> str:
-        if masked_sums.CAPABILITY in device.info.codecs:
+        if masked_payloads.MASKED_SUMS in device.info.codecs:
             return ""
         why = "its agent cannot add up features under masks, which this fleet's classifier needs"
         return super().why_unable(job, device) or why
@@ -128,7 +128,7 @@ class MaskedSolve(Solve):
         return _lanes(offer).size_bytes
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
-        header, _ = masked_sums.read(data)
+        header, _ = masked_payloads.read_masked_sums(data)
         if header.backbone != offer.backbone or header.lanes != _lanes(offer):
             found = f"{header.inputs} features of {header.backbone.hex()[:12]} in {header.classes} classes"
             raise Malformed(f"masked sums over {found}: the offer asked for others")
@@ -171,7 +171,7 @@ MASKED_SOLVE: Final = MaskedSolve()
 
 
 def _lanes(offer: Offer) -> Lanes:
-    return masked_sums.lanes_of(feature_shape(networks.parse(offer.architecture)).inputs, len(offer.classes))
+    return masked_payloads.lanes_of_sums(feature_shape(networks.parse(offer.architecture)).inputs, len(offer.classes))
 
 
 def _brings_changes(view: FleetView, current: Round, model: Model) -> bool:
@@ -179,7 +179,7 @@ def _brings_changes(view: FleetView, current: Round, model: Model) -> bool:
     known = {row.digest for row in stored_sums.usable_sums(view.session, model.backbone)}
     arrived = stored_tasks.accepted_digests(view.session, current.number)
     return any(
-        _state(device, masked_sums.read(view.context.fleet.blobs.get(digest))[0]) not in known
+        _state(device, masked_payloads.read_masked_sums(view.context.fleet.blobs.get(digest))[0]) not in known
         for device, digest in arrived.items()
     )
 

@@ -36,7 +36,7 @@ from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, 
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
-from bitfleet.protocol.classifier.grouping import decode_with_score
+from bitfleet.protocol.classifier.held_out import decode_with_score
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.rungs import needs_training, parse_rung
 from bitfleet.protocol.wire.messages import Manifest, Offer

@@ -49,16 +49,15 @@ from bitfleet.aggregator.storage.job_state import stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.common.number_formats import plural
 from bitfleet.export.errors import ExportError
-from bitfleet.protocol.classifier import confidence, feature_sums, flip_probe, held_out, model_labelled, ridge
+from bitfleet.protocol.classifier import confidence, feature_sums, flips, held_out, model_labelled, ridge
 from bitfleet.protocol.classifier.conflicts import HoldOutCodes
 from bitfleet.protocol.classifier.estimates import MOST_SITES, at_new_site
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
-from bitfleet.protocol.classifier.fine_tuning import START_FINE_TUNED
 from bitfleet.protocol.classifier.held_out_patch import on_grid
-from bitfleet.protocol.classifier.learned import LearnedFrom
+from bitfleet.protocol.classifier.metadata import START_FINE_TUNED, LearnedFrom
 from bitfleet.protocol.classifier.start import StartClassifier
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import FP32, UInt8
@@ -228,7 +227,7 @@ class Solve(RoundKind):
         header, _ = feature_sums.read_header(data)
         if (pictures := sum(row.pictures for row in header.rows)) != manifest.samples:
             raise Malformed(f"sums over {pictures} pictures: the manifest says {manifest.samples}")
-        flip_probe.found_in(data)
+        flips.probe_in(data)
         collected_sums.check_plain(context, data)
         teaching.check(context, offer.teachers, offer.backbone.hex(), data)
         return Checked(4 * header.inputs * (header.inputs + len(header.rows)), to_keep=data)

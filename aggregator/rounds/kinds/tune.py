@@ -45,10 +45,9 @@ from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.protocol import networks, plugins
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.method import Method, trained_network
 from bitfleet.protocol.model.precision import join
 from bitfleet.protocol.model.rungs import parse_rung
-from bitfleet.protocol.model.trained_weights import trained_network
 from bitfleet.protocol.wire.tasks import BACKGROUND, ENDS_EARLY
 
 

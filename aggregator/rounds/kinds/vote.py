@@ -16,7 +16,7 @@ from bitfleet.aggregator.scheduler.view import Part, Step
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode
 from bitfleet.protocol.codec.payload import fp32_bytes
-from bitfleet.protocol.privacy import masked_update, votes
+from bitfleet.protocol.privacy import masked_payloads, votes
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum, lane_bits
 from bitfleet.protocol.wire.messages import Manifest, Offer
 
@@ -32,7 +32,7 @@ class Votes(Sum):
         self.votes.add(Entry(update.task, update.digest, update.samples), self.read)
 
     def lanes_in(self, device: str, payload: bytes) -> memoryview:  # noqa: ARG002
-        return masked_update.read(payload, self.current.masks["lane_bits"])[1]
+        return masked_payloads.read_masked_votes(payload, self.current.masks["lane_bits"])[1]
 
     def add_unmasked(self, total: MaskedSum, count: int) -> None:
         self.votes.counts.add_counts(total.counts(), count)
@@ -65,7 +65,7 @@ class Vote(Train):
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
         header = weights.checked_header(offer, data)
         if offer.helpers:
-            masked_update.read(data, offer.lane_bits)
+            masked_payloads.read_masked_votes(data, offer.lane_bits)
         else:
             votes.read(data)
         return Checked(fp32_bytes(header))

@@ -26,7 +26,7 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Task, Update
 from bitfleet.protocol.classifier import feature_sums, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, SumsHeader
-from bitfleet.protocol.classifier.sums_upload import SumsUpload, is_patch
+from bitfleet.protocol.classifier.sums_patch import SumsUpload, is_patch
 from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
 from bitfleet.protocol.wire.messages import NO_PICTURES, Offer, StoredSums
 

@@ -24,12 +24,11 @@ from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
-from bitfleet.protocol.classifier import flip_probe, flips
+from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier import flips as flip_rules
-from bitfleet.protocol.classifier.flip_probe import Cell
-from bitfleet.protocol.classifier.flips import Turn
-from bitfleet.protocol.classifier.questions import question_of, split
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.classifier.class_names import question_of, split_question
+from bitfleet.protocol.classifier.flips import Cell, Turn
+from bitfleet.protocol.model.feature_layers import roots_of
 
 # --- the decisions ---
 
@@ -96,7 +95,7 @@ def plan_of(session: JobSession, context: JobContext) -> FlipPlan:
     for label, title in known.classes.items():
         by_question.setdefault(question_of(title), {})[label] = top.coverage.get(title, 0)
     questions = [
-        _question(session, context, split(known.classes[min(pictures)])[0], pictures, pays=pays)
+        _question(session, context, split_question(known.classes[min(pictures)])[0], pictures, pays=pays)
         for pictures in by_question.values()
     ]
     of_class = {label: each.turns for each in questions for label in each.pictures}
@@ -150,8 +149,8 @@ def _decide(context: JobContext, questions: Sequence[Question], digests: Sequenc
     """Store new decisions, which follow from the probes in these feature sums. Raises BlobError."""
     with context.store.reading() as session:
         same = classes.joined(session)
-    found = (cell for digest in digests for cell in flip_probe.found_in(context.fleet.blobs.get(digest)))
-    cells = flip_probe.total(replace(cell, label=same.get(cell.label, cell.label)) for cell in found)
+    found = (cell for digest in digests for cell in flips.probe_in(context.fleet.blobs.get(digest)))
+    cells = flips.add_cells(replace(cell, label=same.get(cell.label, cell.label)) for cell in found)
     made = [_decision(context, each, cells) for each in questions]
     labels = {label for question in questions for label in question.pictures}
     with context.store.transaction() as session:

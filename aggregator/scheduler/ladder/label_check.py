@@ -28,10 +28,9 @@ from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import DeviceSums, Model
 from bitfleet.protocol.classifier import feature_sums
-from bitfleet.protocol.classifier.conflicts import Cause, Conflict, Examiner, HoldOutCodes
+from bitfleet.protocol.classifier.class_names import question_of
+from bitfleet.protocol.classifier.conflicts import PAIR, Cause, Conflict, Examiner, HoldOutCodes, Sides, Standing
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, is_positive_definite
-from bitfleet.protocol.classifier.questions import question_of
-from bitfleet.protocol.classifier.sides import PAIR, Sides, Standing
 from bitfleet.protocol.model.rungs import DEFAULT_RUNG_COUNT
 
 # --- the verdicts, and the owner's answers to them ---

@@ -25,12 +25,11 @@ from bitfleet.common.spelling import spell
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import smallest_budget_j
+from bitfleet.protocol.costs.cost_model import predicted_ms
 from bitfleet.protocol.costs.energy import backbone_bytes
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
-from bitfleet.protocol.costs.speed import predicted_ms
 from bitfleet.protocol.model.method import TUNE
-from bitfleet.protocol.model.rung_names import with_pixels
-from bitfleet.protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
+from bitfleet.protocol.model.rungs import needs_training, network_of, parse_rung, precision_of, with_pixels
 from bitfleet.protocol.networks.pretrained import PretrainedNetwork
 
 

@@ -19,8 +19,7 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.rung_names import network_title, stored_name
-from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.model.rungs import network_title, parse_rung, stored_name
 
 # --- rungs that are fixed for devices; any that the job can make will do, even outside `precisions` ---
 

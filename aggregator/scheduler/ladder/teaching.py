@@ -21,7 +21,7 @@ from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.protocol.classifier import feature_sums, model_labelled
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.errors import Malformed
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.wire.messages import Teacher
 
 MOST_DEVICES: Final = 8

@@ -27,7 +27,7 @@ from bitfleet.aggregator.storage.job_state import stored_models, stored_rounds, 
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
 from bitfleet.aggregator.storage.training_log import Entry
-from bitfleet.protocol.classifier.change import Change, judge_change
+from bitfleet.protocol.classifier.gain import Change, judge_change
 
 MOST: Final = 10
 """A few trainings of each rung."""

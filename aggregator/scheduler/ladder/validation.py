@@ -19,7 +19,7 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
 from bitfleet.aggregator.transport.leaves.peers import AWAY_S
 from bitfleet.protocol.classifier import held_out
-from bitfleet.protocol.classifier.grouping import Grouping, class_bits
+from bitfleet.protocol.classifier.held_out import Grouping, class_bits
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.rungs import CAPABILITY, parse_rung
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 from pydantic import TypeAdapter
 
 from bitfleet.protocol.classifier.gain import Gain
-from bitfleet.protocol.model.trained_weights import trained_network
+from bitfleet.protocol.model.method import trained_network
 
 FORMAT: Final = 1
 """The format version of the exchange. A root and its leaves must use the same one."""

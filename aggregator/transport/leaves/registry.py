@@ -20,7 +20,7 @@ from bitfleet.aggregator.transport.leaves.exchange import Exchange, Invitation, 
 from bitfleet.aggregator.transport.leaves.messages import SUM_NOTE, JobState, SumNote
 from bitfleet.aggregator.transport.leaves.peers import Leaf, NoLeaf, Peers
 from bitfleet.protocol.model import patch
-from bitfleet.protocol.wire.enrolment import join_token
+from bitfleet.protocol.wire.membership import join_token
 from bitfleet.protocol.wire.signing import SigningKey
 
 POLL_INTERVAL_S: Final = 1.0

@@ -24,7 +24,7 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.installation import child_python_path
 from bitfleet.common.urls import broker_parts
 from bitfleet.protocol.wire.envelope import AGGREGATOR
-from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
+from bitfleet.protocol.wire.topics import DEVICE_RIGHTS, Act
 
 AUTO: Final = "auto"
 MOSQUITTO: Final = "mosquitto"

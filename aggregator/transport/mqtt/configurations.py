@@ -1,4 +1,4 @@
-"""Configurations for external brokers, all generated from one table of rights (`protocol/wire/rights.py`).
+"""Configurations for external brokers, all generated from one table of rights (`protocol/wire/topics.py`).
 
 Each accepts only the fleet's certificates, uses the common name as user name and client id, grants devices the rights
 in the table, and limits packet and queue sizes. Only Mosquitto's is tested. The others follow their vendors'
@@ -21,7 +21,7 @@ from bitfleet.aggregator.transport.mqtt.broker import (
     mosquitto_access,
 )
 from bitfleet.protocol.wire.envelope import AGGREGATOR
-from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
+from bitfleet.protocol.wire.topics import DEVICE_RIGHTS, Act
 
 Files = dict[str, str]
 

@@ -35,7 +35,7 @@ from amqtt.plugins.base import BaseAuthPlugin
 
 from bitfleet.aggregator.transport.mqtt.logins import Login, may_use_topic
 from bitfleet.common.text import OneLine
-from bitfleet.protocol.wire.rights import Act
+from bitfleet.protocol.wire.topics import Act
 
 SESSION_EXPIRY_S: Final = 24 * 3600
 KEEP_ALIVE_GRACE_S: Final = 15

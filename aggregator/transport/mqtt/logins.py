@@ -1,7 +1,7 @@
 """The logins of the aggregator's own broker in a fleet without TLS, and the topics that each may use.
 
 aggregator    every topic
-a device      its own topics, as with a certificate (`protocol/wire/rights.py`)
+a device      its own topics, as with a certificate (`protocol/wire/topics.py`)
 _guest        every topic except those of the wire protocol: for Home Assistant, cameras and smart plugs
 
 Passwords are derived from the aggregator's key, so they need no storage, and a restored fleet has the same ones.
@@ -19,8 +19,8 @@ from paho.mqtt.client import topic_matches_sub
 
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.protocol.wire.envelope import AGGREGATOR
-from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
 from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.topics import DEVICE_RIGHTS, Act
 
 GUEST: Final = "_guest"
 """Not a valid device id, so no device can have this name."""

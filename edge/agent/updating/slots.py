@@ -20,7 +20,7 @@ from bitfleet.common.files.writing import sync_path, write_atomic
 from bitfleet.edge.storage.files import remove
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.stored import from_stored
-from bitfleet.protocol.wire.slot import SLOT_FILE, Contents
+from bitfleet.protocol.wire.release import SLOT_FILE, SlotContents
 
 BUNDLE_FILE: Final = "bundle.json"
 """Records which bundle a slot holds, and the attempt number."""
@@ -77,10 +77,10 @@ class FailedBundle:
     failure: str = ""
 
 
-def contents_of(slot: Path) -> Contents:
+def contents_of(slot: Path) -> SlotContents:
     """The manifest of a slot. Raises BundleRejected if the slot is incomplete."""
     try:
-        return Contents.parse((slot / SLOT_FILE).read_bytes())
+        return SlotContents.parse((slot / SLOT_FILE).read_bytes())
     except (OSError, Malformed) as error:
         raise BundleRejected(f"{slot} is not a complete slot: {error}") from error
 

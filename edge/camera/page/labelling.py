@@ -13,8 +13,7 @@ from bitfleet.edge.camera.page import views
 from bitfleet.edge.camera.page.request import Json, Request, path_of
 from bitfleet.edge.camera.page.rows import rows_of
 from bitfleet.edge.camera.same_picture import find_same, in_several_classes, with_copies
-from bitfleet.protocol.classifier.class_names import listed, quoted
-from bitfleet.protocol.classifier.questions import split
+from bitfleet.protocol.classifier.class_names import listed, quoted, split_question
 from bitfleet.protocol.text import printable
 
 GALLERY: Final = 48
@@ -76,7 +75,7 @@ def labelled(request: Request, pictures: Sequence[Picture], typed: str) -> Json:
     library = learner.library
     question = pictures[0].question
     title = learner.of(question).names.title
-    name = split(library.label_for(question, typed))[1]
+    name = split_question(library.label_for(question, typed))[1]
     differing = [each for each in with_copies(library, pictures) if each.answer != name]
     before = {each.name: each.answer for each in differing}
     moved = library.label(before, name)

@@ -9,7 +9,7 @@ from PIL import Image
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets.brightness import is_deep, levels_for, to_eight_bits
 from bitfleet.protocol.errors import Malformed
-from bitfleet.protocol.model.levels import Levels, covering
+from bitfleet.protocol.model.architecture import Levels, covering_levels
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class Scale:
     def to_rgb(self, frame: Image.Image) -> Image.Image:
         if not is_deep(frame):
             return frame
-        levels = covering([self._levels, levels_for(frame)])
+        levels = covering_levels([self._levels, levels_for(frame)])
         if levels != self._levels:
             self._widen(levels)
         rgb = to_eight_bits(frame, levels).convert("RGB")

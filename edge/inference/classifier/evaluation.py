@@ -17,14 +17,13 @@ from bitfleet.edge.inference.classifier.fold_sums import fold_sums, total_sums
 from bitfleet.edge.inference.classifier.held_out_unknown import with_unknown
 from bitfleet.edge.inference.classifier.own_classifier import OwnLearner
 from bitfleet.edge.inference.classifier.stages import Comparison, questions_of
-from bitfleet.protocol.classifier import grouping, unknown
+from bitfleet.protocol.classifier import confidence
 from bitfleet.protocol.classifier.class_names import positions
 from bitfleet.protocol.classifier.estimates import without_own
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
-from bitfleet.protocol.classifier.grouping import Grouping
-from bitfleet.protocol.classifier.held_out import HeldOut, Score, encode_score
+from bitfleet.protocol.classifier.held_out import Grouping, HeldOut, Score, class_bits, encode_grouping, encode_score
 from bitfleet.protocol.classifier.linear import REPORTED_UNKNOWN, UNKNOWN_ANSWER, LinearClassifier, count_results
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Float32, UInt8
 
 
@@ -63,7 +62,7 @@ def _by_question(features: Features, held_out: HeldOut, folds: int, names: Seque
 
 
 def _held_out_answers(
-    blocks: Iterator[_Block], scale: Scale, rule: unknown.Rule | None = None
+    blocks: Iterator[_Block], scale: Scale, rule: confidence.Rule | None = None
 ) -> Iterator[tuple[Labels, Labels]]:
     """Yield the answers and the labels of each block."""
     for held_out, values_BI, labels_B, folds_B, are_unknown in blocks:
@@ -79,7 +78,7 @@ def answers_of(
     held_out: HeldOut,
     folds: int = FOLDS,
     names: Sequence[str] = (),
-    rule: unknown.Rule | None = None,
+    rule: confidence.Rule | None = None,
 ) -> npt.NDArray[np.int64]:
     """Return the confusion counts int64[M, 3] of the `judged` pictures. `names` are the fleet's classes."""
     counts = Counter[tuple[int, int]]()
@@ -137,7 +136,7 @@ def _stages(request: dict[str, Any], model: FeatureModel, features: Features, he
 def _grouping_of(features: Features, questions: Sequence[Sequence[int]]) -> Grouping:
     asked = [label for labels in questions for label in labels]
     counted = features.take(np.flatnonzero(np.isin(features.labels_N, asked)))
-    classes = grouping.class_bits(counted.labels_N.tolist())
+    classes = class_bits(counted.labels_N.tolist())
     if counted.groups is None or not counted.groups.held_back:
         return Grouping("", 0, classes)
     return Grouping(counted.groups.held_back, counted.groups.count(), classes)
@@ -155,7 +154,7 @@ def evaluate(
     features = with_unknown(features, model, folds)
     score = encode_score(score_of(features, model.scale, unseen, folds, request["fleet"]))
     if request.get("folds"):
-        score += grouping.encode(_grouping_of(judged(features, unseen, folds), questions_of(unseen, request["fleet"])))
+        score += encode_grouping(_grouping_of(judged(features, unseen, folds), questions_of(unseen, request["fleet"])))
     encoded = np.frombuffer(score, np.uint8)
     validation = score_of(features, model.scale, unseen, HELD_OUT_FOLDS, request["fleet"])
     accuracy = np.array(validation.right / max(1, validation.pictures))
@@ -164,7 +163,7 @@ def evaluate(
             _stages(request, model, features, unseen)
         return {"payload": encoded, "accuracy": accuracy}
     running = choose_classifier(own, unseen, request["fleet"]) if own else unseen
-    rule = unknown.parse(model.facts | (own.rule_for_labelled if own else {}))
+    rule = confidence.parse_unknown_rule(model.facts | (own.rule_for_labelled if own else {}))
     answers = answers_of(features, model.scale, running, model.folds, request["fleet"], rule)
     tensors: Arrays = {"answers": answers, "score": encoded, "accuracy": accuracy}
     return tensors | _stages(request, model, features, running)

@@ -35,11 +35,10 @@ from bitfleet.edge.inference.classifier.feature_model import BATCH, FeatureModel
 from bitfleet.edge.storage.files import CAMERA_FOLDER
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.protocol.classifier import flips
-from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.protocol.classifier.class_names import question_of, quoted
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums, coarse
 from bitfleet.protocol.classifier.flips import Turn
-from bitfleet.protocol.classifier.questions import question_of
-from bitfleet.protocol.classifier.rows import Rows
+from bitfleet.protocol.classifier.ridge import Rows
 from bitfleet.protocol.model.precision import Float32, UInt8
 from bitfleet.protocol.model.rungs import DEFAULT_RUNG_COUNT
 

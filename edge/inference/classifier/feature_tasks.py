@@ -49,13 +49,12 @@ from bitfleet.edge.training.task import (
     serve,
 )
 from bitfleet.protocol.classifier import flips
-from bitfleet.protocol.classifier.accuracy import APPLIES_TO
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO, are_too_few
 from bitfleet.protocol.classifier.confidence import cross_validated_scale, spans_folds, usual_scale
 from bitfleet.protocol.classifier.feature_sums import header_of, read
-from bitfleet.protocol.classifier.few_pictures import are_too_few
 from bitfleet.protocol.classifier.held_out import decode
 from bitfleet.protocol.errors import RemoteProtocolError
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.wire.messages import StoredSums
 from bitfleet.protocol.wire.schema import from_map, unpack_map
 

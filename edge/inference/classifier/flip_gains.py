@@ -11,12 +11,10 @@ import numpy as np
 from bitfleet.edge.inference.classifier.feature_cache import Features, few_rows_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.protocol.classifier import flips as flip_rules
-from bitfleet.protocol.classifier.flip_probe import _VALIDATED, ORIENTATIONS
-from bitfleet.protocol.classifier.flips import Turn
-from bitfleet.protocol.classifier.questions import labels_by_question
-from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, Float64
-from bitfleet.protocol.classifier.rows import regress
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.classifier.class_names import labels_by_question
+from bitfleet.protocol.classifier.flips import _VALIDATED, ORIENTATIONS, Turn
+from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, Float64, regress
+from bitfleet.protocol.model.feature_layers import roots_of
 
 
 def flip_gains(features: Features, model: FeatureModel, names: Sequence[str]) -> dict[int, dict[Turn, float]]:

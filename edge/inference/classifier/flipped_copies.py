@@ -13,7 +13,7 @@ from bitfleet.edge.inference.classifier.feature_cache import FeatureCache, Featu
 from bitfleet.edge.inference.classifier.feature_model import BATCH, FeatureModel
 from bitfleet.edge.inference.classifier.flip_gains import flip_gains
 from bitfleet.edge.training.task import Turning
-from bitfleet.protocol.classifier import flip_probe, flips
+from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier.flips import Turn
 
 BLOCK: Final = 2 * BATCH
@@ -87,10 +87,10 @@ def probe_of(features: Features, model: FeatureModel, names: Sequence[str] = ())
     complete = features.take(complete_M)
     gains = flip_gains(complete, model, names)
 
-    def cell_of(at: int) -> flip_probe.Cell:
+    def cell_of(at: int) -> flips.Cell:
         rows_V = rows_MV[at]
         codes_VI = features.records["values"][rows_V] * (rows_V >= 0)[:, None]
-        cell = flip_probe.of_picture(codes_VI, int(complete.labels_N[at]), int(features.records["fold"][rows_V[0]]))
+        cell = flips.cell_of_picture(codes_VI, int(complete.labels_N[at]), int(features.records["fold"][rows_V[0]]))
         return replace(cell, gains=gains.get(at, {}))
 
-    return flip_probe.encode(flip_probe.total(map(cell_of, range(len(complete)))))
+    return flips.encode_probe(flips.add_cells(map(cell_of, range(len(complete)))))

@@ -16,9 +16,8 @@ from bitfleet.edge.inference.classifier.feature_cache import NOISE_SUFFIX, Featu
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.protocol.classifier import confidence
 from bitfleet.protocol.classifier.feature_sums import HELD_OUT_FOLDS, FeatureSums
-from bitfleet.protocol.classifier.noise import noise_pictures
-from bitfleet.protocol.classifier.regions import Region
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.classifier.regions import Region, noise_pictures
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import UInt8
 
 MOST_PICTURES: Final = 1000

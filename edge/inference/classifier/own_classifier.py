@@ -17,13 +17,11 @@ from bitfleet.edge.inference.classifier.fold_sums import fold_sums, total_sums
 from bitfleet.edge.inference.classifier.teaching import _fill
 from bitfleet.edge.inference.session import PersonalClassifier
 from bitfleet.edge.storage.files import CAMERA_FOLDER
-from bitfleet.protocol.classifier import site, site_file, unknown
+from bitfleet.protocol.classifier import confidence, site
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, coarse
 from bitfleet.protocol.classifier.held_out import HeldOut
-from bitfleet.protocol.classifier.ridge import Float64
-from bitfleet.protocol.classifier.rows import Rows
-from bitfleet.protocol.classifier.site import Adapter
-from bitfleet.protocol.classifier.site_file import Source
+from bitfleet.protocol.classifier.ridge import Float64, Rows
+from bitfleet.protocol.classifier.site import Adapter, Source
 from bitfleet.protocol.model.precision import Float32, UInt8
 
 FOLDER: Final = "guessed"
@@ -82,8 +80,8 @@ class OwnLearner:
             if wider := self._rule_for_unlabelled(rule, unlabelled_UI):
                 rule = wider
                 source = Source.GUESSES
-        labels_K, stored_KJ = site_file.changed_outputs(adapter.fleet, layer_KJ, self.model.facts)
-        facts = {**rule, site_file.LEARNED_FROM: source.value}
+        labels_K, stored_KJ = site.changed_outputs(adapter.fleet, layer_KJ, self.model.facts)
+        facts = {**rule, site.DEVICE_LEARNED_FROM: source.value}
         return PersonalClassifier(self.model.features, labels_K, stored_KJ, facts, keeps_common=self.keeps_common)
 
     @cached_property
@@ -91,12 +89,12 @@ class OwnLearner:
         """Return the metadata that keeps the site's usual pictures from being called unknown."""
         if self.features is None or not self._corrects or self.model.precision.is_float:
             return {}
-        return unknown.for_sums(self.model.facts, self.sums)
+        return confidence.regions_for_sums(self.model.facts, self.sums)
 
     def _rule_for_unlabelled(self, rule: dict[str, str], unlabelled_UI: UInt8 | Float32) -> dict[str, str]:
         if self.model.precision.is_float:
             return {}
-        return unknown.for_site(self.model.facts | rule, unlabelled_UI.astype(np.uint8))
+        return confidence.regions_for_site(self.model.facts | rule, unlabelled_UI.astype(np.uint8))
 
     @property
     def _corrects(self) -> bool:

@@ -16,9 +16,7 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.inference.classifier.feature_cache import SENT_SUFFIX
 from bitfleet.protocol.classifier import feature_sums, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, SumsHeader
-from bitfleet.protocol.classifier.low_rank import MAX_RANK
-from bitfleet.protocol.classifier.sums_patch import Patch
-from bitfleet.protocol.classifier.sums_upload import SumsUpload, is_patch
+from bitfleet.protocol.classifier.sums_patch import MAX_RANK, Patch, SumsUpload, is_patch
 from bitfleet.protocol.errors import Malformed, RemoteProtocolError
 from bitfleet.protocol.wire.messages import StoredSums
 

@@ -18,11 +18,11 @@ from bitfleet.edge.inference.classifier.feature_cache import Features, few_rows_
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.fold_sums import fold_sums, total_sums
 from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.class_names import labels_by_question
 from bitfleet.protocol.classifier.confidence import spans_folds
 from bitfleet.protocol.classifier.feature_sums import FOLDS
 from bitfleet.protocol.classifier.held_out import HeldOut
-from bitfleet.protocol.classifier.questions import labels_by_question
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.wire.messages import Stage
 
 MOST_CHANGE: Final = 0.25

@@ -17,9 +17,9 @@ import numpy as np
 from bitfleet.datasets.dataset import Labels
 from bitfleet.edge.inference.classifier.feature_cache import Features
 from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.class_names import question_of
 from bitfleet.protocol.classifier.confidence import usual_scale
 from bitfleet.protocol.classifier.linear import softmax
-from bitfleet.protocol.classifier.questions import question_of
 from bitfleet.protocol.classifier.ridge import Float64
 
 LEAST_PICTURES: Final = 5

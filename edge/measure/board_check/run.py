@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar, get_type_hints
 
 import psutil
 
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.datasets import DataError
-from bitfleet.datasets.memory_limit import usable_memory_bytes
 from bitfleet.edge.camera import status
 from bitfleet.edge.camera.reasons import reason_for
 from bitfleet.edge.camera.sources.choose import source_of

@@ -16,10 +16,10 @@ import numpy.typing as npt
 
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Shape
-from bitfleet.protocol.model.grids import grid_of
-from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.feature_layers import cells
 from bitfleet.protocol.model.precision import Int8, Precision, UInt8, max_code, quantize_weight
 from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.model.weights import grid_of
 from bitfleet.protocol.operators.mending import weight_zeros
 from bitfleet.protocol.operators.onnx_file import (
     FLOAT,

@@ -19,7 +19,7 @@ from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import NotText, toml_of
 from bitfleet.edge.settings.checks import ConfigError, unknown
 from bitfleet.edge.settings.config import parse_config
-from bitfleet.protocol.wire.token_kinds import is_placeholder
+from bitfleet.protocol.wire.membership import is_placeholder
 
 NAME: Final = "bitfleet.toml"
 KEYS: Final = ("aggregator", "token", "device", "settings")

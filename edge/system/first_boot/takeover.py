@@ -15,9 +15,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from bitfleet.common.files.settings_files import read_settings_bytes
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.spelling import spell
+from bitfleet.common.text_files import read_settings_bytes
 from bitfleet.edge.connection.membership import forget_membership
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config, default_device, read_config, read_toml

@@ -14,7 +14,7 @@ from bitfleet.edge.training.engine.weights import Gradients
 from bitfleet.edge.training.engine.workspace import Float64, Values
 from bitfleet.edge.training.hyperparameters import ROOT_EPSILON
 from bitfleet.protocol.model.architecture import Architecture, Kind, Layer, Role
-from bitfleet.protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.feature_layers import cell_weights
 from bitfleet.protocol.model.precision import Float32, UInt8, activation_range, step_of
 
 

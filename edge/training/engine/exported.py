@@ -11,7 +11,7 @@ from bitfleet.edge.training.engine.weights import Weight
 from bitfleet.edge.training.engine.workspace import Float64, Values, Workspace
 from bitfleet.protocol.costs.training_memory import Buffer, layout
 from bitfleet.protocol.model.architecture import NORM_EPSILON, Kind, Layer, Norm, Role
-from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.feature_layers import cells
 from bitfleet.protocol.model.precision import MAX_BIAS, Float32
 
 

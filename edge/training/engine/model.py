@@ -9,10 +9,9 @@ import numpy as np
 from bitfleet.edge.training.engine.workspace import pages
 from bitfleet.edge.training.task import TrainerError, check_step, tensor_for
 from bitfleet.protocol.model.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role, Tensors
-from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
+from bitfleet.protocol.model.method import DEFAULT_METHOD, Method, centres_of, is_trained
 from bitfleet.protocol.model.precision import Float32, Precision
 from bitfleet.protocol.model.rungs import network_of, precision_of
-from bitfleet.protocol.model.trained_weights import centres_of, is_trained
 from bitfleet.protocol.model.weights import require_nested
 
 PANEL: Final = 16

@@ -4,8 +4,8 @@ import resource
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.datasets import Dataset
-from bitfleet.datasets.memory_limit import usable_memory_bytes
 from bitfleet.edge.training.engine.learner import EngineLearner
 from bitfleet.edge.training.session import train_with
 from bitfleet.edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask, Work, answer_with, serve

@@ -42,7 +42,7 @@ from bitfleet.protocol.model.architecture import (
     Tensors,
     TensorSpec,
 )
-from bitfleet.protocol.model.pooling import GRID
+from bitfleet.protocol.model.feature_layers import GRID
 from bitfleet.protocol.model.precision import Float32, Precision, max_code
 from bitfleet.protocol.model.weights import require_nested
 

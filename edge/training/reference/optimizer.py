@@ -30,7 +30,7 @@ from bitfleet.edge.training.hyperparameters import (
 )
 from bitfleet.edge.training.reference.model import Model
 from bitfleet.protocol.model.architecture import Role
-from bitfleet.protocol.model.trained_weights import centres_of, trained_part
+from bitfleet.protocol.model.method import centres_of, trained_part
 
 __all__ = ["MOMENTUM", "STEP_RATE", "WEIGHT_DECAY", "Adam", "Group", "Optimizer", "optimizer_for"]
 

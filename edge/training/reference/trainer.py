@@ -37,9 +37,8 @@ from bitfleet.edge.training.task import Progress, TrainingResult, TrainingTask, 
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import MEASURE_BATCH
 from bitfleet.protocol.model.architecture import Layer, Role, Tensors
-from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.method import Method, trained_network, trained_part
 from bitfleet.protocol.model.precision import Float32, parse_several
-from bitfleet.protocol.model.trained_weights import trained_network, trained_part
 
 __all__ = [
     "LONGEST_GRADIENT",

@@ -17,7 +17,7 @@ from bitfleet.learning.search import USUAL_MINUTES, networks_to_try
 from bitfleet.learning.search_costs import SearchCosts, download_mb
 from bitfleet.learning.search_rules import is_frozen
 from bitfleet.model import Model
-from bitfleet.protocol.costs.ranges import as_range
+from bitfleet.protocol.costs.cost_model import as_range
 
 
 def offer_search(model: Model, source: Path, pictures: int, options: Mapping[str, object]) -> bool:

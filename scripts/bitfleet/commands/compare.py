@@ -22,8 +22,8 @@ from bitfleet.commands.simulate import (
 )
 from bitfleet.common.files.formats import JSON
 from bitfleet.common.status_line import warnings_shown
-from bitfleet.common.tables import EXCEL_WITHOUT_TABLE
 from bitfleet.common.terminal import console, say
+from bitfleet.common.text import EXCEL_WITHOUT_TABLE
 from bitfleet.comparing import PUBLISHED, FromScratch
 from bitfleet.simulation import comparison
 from bitfleet.simulation.setup import SimulationError

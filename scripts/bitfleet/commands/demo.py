@@ -29,7 +29,7 @@ from bitfleet.datasets.idx import has_idx
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.rung_names import typed_precision
+from bitfleet.protocol.model.rungs import typed_precision
 from bitfleet.protocol.networks import resnet18
 from bitfleet.simulation.demo.dealing import USUAL_ALPHA, Dealt, dealt
 from bitfleet.simulation.demo.launch import PREFIX, DemoError, DemoFleet, console, say

@@ -11,8 +11,8 @@ from bitfleet.common.files.formats import CSV, HTML
 from bitfleet.common.files.outputs import LEARNED, check_output, write_table
 from bitfleet.common.number_formats import percent
 from bitfleet.common.status_line import status_line
-from bitfleet.common.tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from bitfleet.common.terminal import Table, console, say, say_note
+from bitfleet.common.text import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation
 from bitfleet.installed import device

@@ -13,7 +13,7 @@ from bitfleet.common.files.cache import hold_entry
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.measure.ladder import NoLadder, file_of
 from bitfleet.edge.storage.files import has_digest
-from bitfleet.protocol.costs.speed import at_any_size
+from bitfleet.protocol.costs.cost_model import at_any_size
 from bitfleet.protocol.networks import DEFAULT_NETWORK, pretrained_of
 
 

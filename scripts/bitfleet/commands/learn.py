@@ -26,11 +26,9 @@ from bitfleet.export.read_back import exported_facts
 from bitfleet.learning.rung_costs import PREDICTED
 from bitfleet.learning.search import USUAL_MINUTES
 from bitfleet.model import Model, OnProgress, load, path_of
-from bitfleet.protocol.classifier.learned import losses
-from bitfleet.protocol.classifier.metadata import PREFIX
+from bitfleet.protocol.classifier.metadata import PREFIX, describe_losses
 from bitfleet.protocol.costs.boards import SHORT_NAMES
-from bitfleet.protocol.costs.inference import daily_j
-from bitfleet.protocol.costs.ranges import as_range
+from bitfleet.protocol.costs.cost_model import as_range, daily_j
 
 SUSPECTS_SHOWN: Final = 10
 
@@ -148,7 +146,7 @@ def _require_nothing_lost(file: Path, start: OwnModel | None, source: LabelledPi
     """Do not replace the start with a model that knows less."""
     if start is None or not file.exists() or not file.samefile(start.path):
         return
-    if loss := next(losses(start.path, start.facts, source.class_names, len(source.pictures)), ""):
+    if loss := next(describe_losses(start.path, start.facts, source.class_names, len(source.pictures)), ""):
         raise Error(f"{loss}: add its pictures to the folder, or write another file with --out")
 
 

@@ -9,8 +9,7 @@ from bitfleet.edge.storage.folder_lock import locked_folder
 from bitfleet.errors import as_error
 from bitfleet.export.read_back import exported_facts
 from bitfleet.model import Model
-from bitfleet.protocol.classifier.learned import LearnedFrom, count_pictures, losses
-from bitfleet.protocol.classifier.metadata import facts_in
+from bitfleet.protocol.classifier.metadata import LearnedFrom, count_pictures, describe_losses, facts_in
 from bitfleet.protocol.operators.mending import mended
 
 
@@ -43,7 +42,7 @@ class ModelFile:
         with as_error(), open_output(self._path, ONNX, notify=say_note, keeps_earlier=not is_draft) as file:
             file.write(mended(onnx))
         self._written = facts_in(onnx)
-        for loss in losses(f"the earlier {self._path}", present, model.classes, count_pictures(self._written)):
+        for loss in describe_losses(f"the earlier {self._path}", present, model.classes, count_pictures(self._written)):
             say(loss, label="warning", style="yellow", stderr=True)
 
 

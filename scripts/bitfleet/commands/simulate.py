@@ -29,8 +29,8 @@ from bitfleet.cli import as_script
 from bitfleet.common.files.formats import CHART, CSV, JSON, Format, check_ending
 from bitfleet.common.files.outputs import check_output, write_output, write_table
 from bitfleet.common.status_line import warnings_shown
-from bitfleet.common.tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from bitfleet.common.terminal import console, say_note
+from bitfleet.common.text import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from bitfleet.provisioning.package.extension import in_checkout
 from bitfleet.simulation.report import plot, table
 from bitfleet.simulation.setup import Interrupted, SimulationError, Tier

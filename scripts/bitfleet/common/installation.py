@@ -1,6 +1,7 @@
-"""Where bitfleet is installed, and which of its parts are."""
+"""Where bitfleet is installed, in which version, and which of its parts are."""
 
 import os
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -23,3 +24,13 @@ def is_container_image() -> bool:
 def child_python_path() -> str:
     """Return the PYTHONPATH with which a child process imports this copy of bitfleet, even if it is not installed."""
     return os.pathsep.join(filter(None, [str(PACKAGE.parent), os.environ.get("PYTHONPATH")]))
+
+
+@cache
+def installed_version() -> str:
+    from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 (it would slow every start)
+
+    try:
+        return version("bitfleet")
+    except PackageNotFoundError:
+        return "uninstalled"

@@ -12,8 +12,7 @@ from threading import Event
 from rich.console import Console
 
 from bitfleet.common.progress import LINE_EVERY_S, StepTimer
-from bitfleet.common.spinner import spinner
-from bitfleet.common.terminal import say, shown
+from bitfleet.common.terminal import say, shown, spinner
 from bitfleet.common.threads import running_thread
 
 

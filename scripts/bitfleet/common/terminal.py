@@ -1,4 +1,4 @@
-"""Terminal output: tables that fit the window, and safely escaped text.
+"""Terminal output: safely escaped messages, tables that fit the window, and signs of progress.
 
 Names, reasons and metadata come from users and devices, so a plain `str` is printed literally: rich markup is not
 interpreted and control characters are escaped. Only `Text` objects can carry colours.
@@ -8,16 +8,66 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import Final
+from contextlib import contextmanager, redirect_stderr
+from threading import Event, Thread
+from typing import IO, Any, Final, cast
 
 from rich.cells import cell_len
-from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.text import Text
 
-from bitfleet.common.wrapping import wrapped
+from bitfleet.common.progress import LINE_EVERY_S
 from bitfleet.protocol.classifier.accuracy import ClassAccuracy
 from bitfleet.protocol.text import printable
+
+# --- Wrapping ---
+# A message is broken into lines between words. Addresses, paths and commands can still be copied.
+
+_PROGRAM: Final = r"(?:bitfleet(?:-\w+)? [a-z-]+|(?:sudo|pip|pipx|uv|curl|docker|ffmpeg) \S+)"
+_COMMAND: Final = re.compile(rf"(?:^\s*|(?<=: ))\s*(?={_PROGRAM}(?: (?!is |are |has |needs )|$))")
+"""Where a command begins that takes the rest of the message."""
+_QUANTITY: Final = r"\S*\d (?:%|m?s|min|h|[kMG]B|[mk]?J|Wh?)(?!\w)\S*"
+_WORD: Final = re.compile(rf"\S*'{_PROGRAM}[^']*'\S*|{_QUANTITY}|\S+")
+_ARGUMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
+_CONTINUED: Final = " \\"
+
+
+def wrapped(text: Text, width: int) -> Text:
+    """A word that is longer than `width` is left to the terminal. Commands continue after a backslash."""
+    if text.cell_len <= width or "\n" in text.plain:
+        return text
+    command = _COMMAND.search(text.plain)
+    if command is None:
+        return Text("\n").join(_broken_lines(text, _WORD, width))
+    if not text.plain[: command.end()].strip():  # it is there to be copied, perhaps into a form or a script
+        return text
+    prose = _broken_lines(text[: command.end()], _WORD, width)
+    arguments = _broken_lines(text[command.end() :], _ARGUMENT, width - len(_CONTINUED))
+    return Text("\n").join([*prose, Text(f"{_CONTINUED}\n").join(arguments)])
+
+
+def _broken_lines(text: Text, word: re.Pattern[str], width: int) -> list[Text]:
+    spans: list[tuple[int, int]] = []
+    for start, end in _spans(text.plain, word, width):
+        if spans and cell_len(text.plain[spans[-1][0] : end]) <= width:
+            spans[-1] = spans[-1][0], end
+        else:
+            spans.append((start if spans else 0, end))
+    return [text[start:end] for start, end in spans]
+
+
+def _spans(text: str, word: re.Pattern[str], width: int) -> list[tuple[int, int]]:
+    """A quoted command, or a number with its unit, counts as one word if it fits a line."""
+    spans = []
+    for found in word.finditer(text):
+        if word is _WORD and cell_len(found[0]) > width:
+            spans += [part.span() for part in re.compile(r"\S+").finditer(text, *found.span())]
+        else:
+            spans.append(found.span())
+    return spans
+
+
+# --- Messages and tables ---
 
 Cell = str | Text
 
@@ -206,3 +256,65 @@ def _lines(console: Console, cells: Sequence[Text], widths: Sequence[int], right
         line = Text(GAP).join(parts)
         line.rstrip()
         yield line
+
+
+# --- A spinner that shares the terminal with messages, and with the progress bars of libraries ---
+
+
+class _Redrawn:
+    """Passes text on to a stream, except for a line that is redrawn after a carriage return, as by tqdm."""
+
+    def __init__(self, stream: IO[str]) -> None:
+        self._stream = stream
+        self.line = ""
+
+    def write(self, text: str) -> int:
+        if text.startswith("\r"):
+            self.line = text.rpartition("\r")[2]
+        elif self.line and text and not Text.from_ansi(text).plain.strip():  # the bar has ended, or moves the cursor
+            self.line = ""
+        else:
+            self._stream.write(text)
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+@contextmanager
+def spinner(console: Console, describe: Callable[[], str]) -> Iterator[None]:
+    """Show the current result of `describe` during the block, if the console is a terminal."""
+    if not console.is_terminal:
+        yield
+        return
+    from rich.live import Live  # noqa: PLC0415 (most commands do not need them)
+    from rich.spinner import Spinner  # noqa: PLC0415
+
+    dots = Spinner("dots")
+    bars: list[_Redrawn] = []
+
+    def current() -> RenderableType:
+        dots.update(text=shown(describe()))
+        return Group(dots, *(Text.from_ansi(bar.line, no_wrap=True, overflow="crop") for bar in bars if bar.line))
+
+    with Live(console=console, get_renderable=current, transient=True):
+        bars.append(_Redrawn(sys.stderr))
+        with redirect_stderr(cast("IO[str]", bars[0])):
+            yield
+
+
+@contextmanager
+def spinner_or_lines(console: Console, describe: Callable[[], str]) -> Iterator[None]:
+    """Like `spinner`, but a log or a pipe gets a line now and then."""
+    has_ended = Event()
+
+    def write_lines() -> None:
+        while not (console.is_terminal or has_ended.wait(LINE_EVERY_S)):
+            console.print(shown(describe()))
+
+    Thread(target=write_lines, daemon=True).start()
+    try:
+        with spinner(console, describe):
+            yield
+    finally:
+        has_ended.set()

@@ -6,6 +6,7 @@ Standard: WHATWG Encoding, "decode" (https://encoding.spec.whatwg.org/#decode).
 import re
 import tomllib
 import unicodedata
+from pathlib import Path
 from typing import Any, Final
 
 import webencodings
@@ -97,3 +98,9 @@ def _cure(found: str) -> str:
     if found.isalnum():
         return f'; put a name with {found} in quotes, as in region."tür"'
     return f"; replace the character U+{ord(found):04X} ({unicodedata.name(found, 'unnamed').lower()}) with a plain one"
+
+
+def read_settings_bytes(path: Path, limit_bytes: int = MAX_SETTINGS_BYTES) -> bytes:
+    """Read one byte more than the limit at most, so that the parser rejects a longer file. It may be a pipe."""
+    with path.open("rb") as file:
+        return file.read(limit_bytes + 1)

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from bitfleet.protocol.model.levels import Levels
+from bitfleet.protocol.model.architecture import Levels
 from bitfleet.protocol.model.precision import UInt8
 
 Values = npt.NDArray[np.float64]

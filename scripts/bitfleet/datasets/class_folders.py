@@ -15,9 +15,15 @@ from itertools import islice, pairwise
 from pathlib import Path
 from typing import Final
 
-from bitfleet.protocol.classifier.class_names import composed, same_names, simplified
-from bitfleet.protocol.classifier.questions import SEPARATOR
-from bitfleet.protocol.classifier.unsorted import CARD_FOLDER, is_camera_folder, is_unsorted
+from bitfleet.protocol.classifier.class_names import (
+    CARD_FOLDER,
+    QUESTION_SEPARATOR,
+    composed,
+    is_camera_folder,
+    is_unsorted,
+    same_names,
+    simplified,
+)
 
 NEW_PICTURES: Final = ".new"
 """The folder of unlabelled pictures from a camera, next to the class folders."""
@@ -444,7 +450,7 @@ def is_on_card(folder: str) -> bool:
 
 def part_of(name: str) -> str | None:
     """Return the split that a folder or file is named after, as in `train_images`, `Test` or `val.csv`."""
-    if SEPARATOR in name:  # `train = coming` is a class
+    if QUESTION_SEPARATOR in name:  # `train = coming` is a class
         return None
     for before, word in pairwise(["", *_words(name)]):
         if word in {*TRAINING, *HELD_OUT} and before not in _NEGATIONS:  # so is `no train`

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from bitfleet.common.tables import unescape_cell
+from bitfleet.common.text import unescape_cell
 
 DELIMITERS: Final = ",;\t|"
 _SAMPLE_LINES: Final = 100

@@ -9,6 +9,7 @@ from itertools import compress, count
 from pathlib import Path
 from typing import Any, Final
 
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.common.text_files import IN_EXCEL, NotText, text_of
 from bitfleet.datasets import camera_traps
 from bitfleet.datasets.class_folders import BINARY_TABLES, EDGE_IMPULSE, EXPORTS, LISTS
@@ -16,7 +17,6 @@ from bitfleet.datasets.csv_text import numbered_rows
 from bitfleet.datasets.dataset import DataError, OtherContent, UnusableLabels
 from bitfleet.datasets.label_columns import IN_NAMES, LABEL_WORDS, PICTURE_WORDS, has_label_word, words_of
 from bitfleet.datasets.label_list import has_delimiters, sheet_of_list
-from bitfleet.datasets.memory_limit import usable_memory_bytes
 from bitfleet.datasets.picture_names import Mention, PictureIndex
 from bitfleet.datasets.sheet import GUESSES, Sheet, check_padding, sheet_of
 from bitfleet.datasets.split_columns import split_in

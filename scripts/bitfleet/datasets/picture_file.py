@@ -16,16 +16,15 @@ import numpy.typing as npt
 from PIL import Image, UnidentifiedImageError
 from PIL.JpegImagePlugin import JpegImageFile
 
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.common.number_formats import plural
 from bitfleet.datasets.brightness import eight_bit_pixels, is_deep, levels_for
 from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.fast_fit import fit_fast, least_size_for
 from bitfleet.datasets.fit import Colours, fit_picture
 from bitfleet.datasets.jpeg import UnsupportedJpeg, draft, load_pixels
-from bitfleet.datasets.memory_limit import usable_memory_bytes
 from bitfleet.datasets.orientation import pop_orientation
-from bitfleet.protocol.model.architecture import Shape, levels_of
-from bitfleet.protocol.model.levels import Levels
+from bitfleet.protocol.model.architecture import Levels, Shape, levels_of
 
 MAX_PIXELS: Final = 64_000_000
 """256 MB when decoded: more than such a device's camera produces, but not enough to exhaust its memory."""

@@ -33,7 +33,7 @@ from bitfleet.datasets.labelled_files import labelled_files
 from bitfleet.datasets.parallel import decoded
 from bitfleet.datasets.picture_file import MAX_PIXELS, memory_limit_bytes, read_picture  # noqa: F401 (its old place)
 from bitfleet.datasets.stamps import STAMP_BYTES, stamps_of
-from bitfleet.protocol.classifier.class_names import match, question, quoted
+from bitfleet.protocol.classifier.class_names import ask_about_unknown, match, quoted
 from bitfleet.protocol.model.architecture import Shape
 
 Reasons = dict[int, str]
@@ -449,7 +449,7 @@ def in_fleet(found: LabelledPictures, classes: Classes, fleet: tuple[str, ...]) 
         check_labels(found.labels_N, names, str(found.source))
     index = match(names, fleet).index
     if not index:
-        raise DataError(f"{found.source}: {question(names, fleet)}")
+        raise DataError(f"{found.source}: {ask_about_unknown(names, fleet)}")
     labels_N = np.array([index.get(name, -1) for name in names], np.int64)[found.labels_N]
     known_N = np.flatnonzero(labels_N >= 0)
     if len(known_N) == len(labels_N):

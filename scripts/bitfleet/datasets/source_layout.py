@@ -19,8 +19,7 @@ from bitfleet.datasets.class_folders import (
     split_column,
 )
 from bitfleet.datasets.set_aside import is_sorted
-from bitfleet.protocol.classifier.class_names import composed, listed
-from bitfleet.protocol.classifier.unsorted import CARD_FOLDER, is_unsorted
+from bitfleet.protocol.classifier.class_names import CARD_FOLDER, composed, is_unsorted, listed
 
 
 def read_layout(source: Path, pictures: Sequence[str], *, held_out: bool = False, known: KnownClasses = ()) -> Layout:

@@ -12,7 +12,7 @@ from zlib import crc32
 from bitfleet.datasets.picture_file import read_levels
 from bitfleet.datasets.source import LabelledPictures, StoredFiles
 from bitfleet.datasets.stamps import stamps_of
-from bitfleet.protocol.model.levels import Levels, covering
+from bitfleet.protocol.model.architecture import Levels, covering_levels
 
 MOST_MEASURED: Final = 200
 """Shared equally between the classes. About one picture in this many may be brighter than all that were measured."""
@@ -45,7 +45,7 @@ class LevelsFinder:
                 found[stamp] = read_levels(Path(path))
                 self.measured += 1
         self._by_stamp = found
-        return covering(found.values())
+        return covering_levels(found.values())
 
 
 def files_of(source: LabelledPictures) -> Iterator[LabelledFile]:

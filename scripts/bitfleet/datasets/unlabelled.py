@@ -7,7 +7,7 @@ from pathlib import Path
 from bitfleet.datasets.class_folders import NEW_PICTURES, files_below, is_picture, split_column
 from bitfleet.datasets.labelled_files import MAX_FILES
 from bitfleet.datasets.source_layout import read_layout
-from bitfleet.protocol.classifier.unsorted import is_left_unlabelled
+from bitfleet.protocol.classifier.class_names import is_left_unlabelled
 
 
 def unlabelled_files(source: Path, fleet: Sequence[str] = (), *, with_camera: bool = True) -> list[Path]:

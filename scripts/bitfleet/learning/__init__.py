@@ -27,8 +27,14 @@ from bitfleet.learning.fleets import LocalFleets, fleet_folder, fleet_settings
 from bitfleet.learning.rung_maker import NoFit
 from bitfleet.learning.search import USUAL_MINUTES, Search, networks_to_try
 from bitfleet.model import Model, OnProgress, StrPath, path_of
-from bitfleet.protocol.classifier.class_names import listed, quoted, same_names, sendable
-from bitfleet.protocol.classifier.unsorted import is_ambiguous, is_left_unlabelled
+from bitfleet.protocol.classifier.class_names import (
+    is_ambiguous,
+    is_left_unlabelled,
+    listed,
+    quoted,
+    same_names,
+    sendable,
+)
 from bitfleet.protocol.costs.boards import SHORT_NAMES
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.networks import PRETRAINED, pretrained_named

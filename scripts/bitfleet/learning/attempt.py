@@ -19,12 +19,12 @@ from bitfleet.learning.search_rules import WITHIN_LIMIT_SIGMAS, choose_result
 from bitfleet.learning.task_costs import TaskCosts
 from bitfleet.model import Measurement, Model, NetworkResult, Rung
 from bitfleet.protocol.costs.boards import SHORT_NAMES
+from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.day import Day, describe_excess, fitting_rungs, predicted_idle_day
-from bitfleet.protocol.costs.inference import Source
 from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import FP32
-from bitfleet.protocol.model.rung_names import network_name, stored_name
+from bitfleet.protocol.model.rungs import network_name, stored_name
 from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource, FrameCost
 from bitfleet.selection import Splits
 from bitfleet.simulation.local.in_process import Aggregator

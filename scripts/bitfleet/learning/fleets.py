@@ -14,8 +14,8 @@ from bitfleet.aggregator.models.classes import name_classes
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.errors import Error
 from bitfleet.learning.attempt import Attempt, Request, attempt
-from bitfleet.protocol.classifier.unsorted import is_unsorted
-from bitfleet.protocol.model.levels import Levels
+from bitfleet.protocol.classifier.class_names import is_unsorted
+from bitfleet.protocol.model.architecture import Levels
 from bitfleet.protocol.networks import variant, with_levels
 from bitfleet.simulation.local.in_process import Aggregator
 from bitfleet.simulation.local.steps import Steps

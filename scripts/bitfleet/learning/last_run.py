@@ -20,8 +20,8 @@ from bitfleet.edge.training.task import TrainerError
 from bitfleet.export.errors import ExportError
 from bitfleet.learning.rung_maker import RungMaker
 from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.method import trained_part
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.trained_weights import trained_part
 from bitfleet.protocol.wire.messages import Offer
 
 ROUNDS: Final = 4

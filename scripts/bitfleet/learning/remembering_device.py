@@ -29,7 +29,7 @@ from bitfleet.model import OnProgress
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, LinearClassifier
 from bitfleet.protocol.classifier.metadata import parse_class_names
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.tasks import kind_of
 from bitfleet.selection import Splits, evaluate_split

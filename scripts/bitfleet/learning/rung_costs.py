@@ -27,11 +27,10 @@ from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.errors import Error
 from bitfleet.model import Measurement, Model, Rung
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, Board, board_of
-from bitfleet.protocol.costs.inference import Inference, Source, predict_on_board, predict_reading
+from bitfleet.protocol.costs.cost_model import Inference, Source, predict_on_board, predict_reading
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.rung_names import with_pixels
-from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of, with_pixels
 
 OnStep = Callable[[str], object]
 PREDICTED: Final = "predicted"

@@ -22,8 +22,8 @@ from bitfleet.learning.remembering_device import RememberingDevice
 from bitfleet.learning.stated_accuracy import cross_validated, with_test
 from bitfleet.learning.task_costs import TaskCosts
 from bitfleet.model import Accuracy, Model, Training
-from bitfleet.protocol.classifier.learned import LEARNED_ACCURACY, LearnedFrom
-from bitfleet.protocol.classifier.unknown import file_without_centres
+from bitfleet.protocol.classifier.confidence import file_without_centres
+from bitfleet.protocol.classifier.metadata import LEARNED_ACCURACY, LearnedFrom
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.tasks import TaskKind, is_tuning, kind_of
 from bitfleet.selection import Splits

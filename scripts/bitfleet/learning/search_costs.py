@@ -22,8 +22,7 @@ from bitfleet.learning.last_run import LAST_RUN_SHARE
 from bitfleet.model import Model
 from bitfleet.protocol import networks, operators
 from bitfleet.protocol.costs.boards import board_of
-from bitfleet.protocol.costs.speed import predicted_ms
-from bitfleet.protocol.costs.training_time import inferences_per_sample
+from bitfleet.protocol.costs.cost_model import inferences_per_sample, predicted_ms
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import PRETRAINED

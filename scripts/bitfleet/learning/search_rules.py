@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from bitfleet.model import NetworkResult
-from bitfleet.protocol.classifier.difference import Difference
+from bitfleet.protocol.classifier.gain import Difference
 from bitfleet.protocol.networks import PRETRAINED
 
 SEARCH_SIGMAS: Final = 1.0

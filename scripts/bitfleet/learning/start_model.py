@@ -2,8 +2,8 @@
 
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.errors import Error
-from bitfleet.protocol.classifier.learned import losses
-from bitfleet.protocol.model.rung_names import network_name, network_title
+from bitfleet.protocol.classifier.metadata import describe_losses
+from bitfleet.protocol.model.rungs import network_name, network_title
 from bitfleet.protocol.wire.messages import Birth
 from bitfleet.simulation.local.steps import Steps
 
@@ -23,7 +23,7 @@ def require_fit(start: OwnModel, network: str | None, *, train: bool) -> None:
 
 
 def warn(start: OwnModel, birth: Birth, steps: Steps, *, compares: bool) -> None:
-    for loss in losses(start.path, start.facts, birth.classes, birth.samples):
+    for loss in describe_losses(start.path, start.facts, birth.classes, birth.samples):
         steps.warn(loss)
     if compares and start.is_fine_tuned:
         steps.warn(f"{start.path} may have learned from these pictures, so validation accuracies are upper bounds")

@@ -11,9 +11,8 @@ from bitfleet.common.spelling import spell
 from bitfleet.datasets.set_aside import count_set_aside
 from bitfleet.evaluation import Evaluation
 from bitfleet.model import Accuracy
-from bitfleet.protocol.classifier.accuracy import NOT_KNOWN
+from bitfleet.protocol.classifier.accuracy import NOT_KNOWN, TOO_FEW, TOO_FEW_ADVICE
 from bitfleet.protocol.classifier.class_names import listed
-from bitfleet.protocol.classifier.few_pictures import ADVICE, TOO_FEW
 
 NOTICEABLE_SHARE: Final = 0.05
 """Setting aside a smaller share of the pictures cannot raise the accuracy by more than five points."""
@@ -25,7 +24,7 @@ def cross_validated(found: held_back.Evaluation | None, pictures: Mapping[str, i
     hard = plural(set_aside, "hard picture")
     picking = f"Label those that '{spell('pick FOLDER')}' lists, or add test pictures."
     if found is None or found.validated is None or found.validated.has_small_classes:
-        advice = ADVICE
+        advice = TOO_FEW_ADVICE
         if set_aside:
             advice += f" Sorting has set {hard} aside. {picking}"
         return Accuracy(None, None, f"{NOT_KNOWN}, {TOO_FEW}", advice)

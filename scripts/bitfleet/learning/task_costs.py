@@ -13,8 +13,8 @@ from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.edge.system.board import work_mj
 from bitfleet.model import Training
-from bitfleet.protocol.classifier.change import Change
-from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.classifier.gain import Change
+from bitfleet.protocol.model.rungs import RungNamer
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.tasks import is_tuning
 

@@ -15,7 +15,7 @@ from bitfleet.datasets.picture_file import read_picture
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.model import Model, Rung, Training
-from bitfleet.protocol.costs.ranges import as_range
+from bitfleet.protocol.costs.cost_model import as_range
 from bitfleet.protocol.model.architecture import InputShape
 from bitfleet.report.frame import filled
 from bitfleet.report.plots import COLOURS, INK, inline, page

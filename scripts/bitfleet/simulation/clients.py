@@ -18,8 +18,7 @@ import numpy.typing as npt
 from bitfleet.datasets import DataError, Dataset
 from bitfleet.datasets.class_folders import HELD_OUT, is_unlabelled, is_visible, part_of, pictures_of
 from bitfleet.datasets.dataset import Numbers
-from bitfleet.protocol.classifier.class_names import class_key
-from bitfleet.protocol.classifier.unsorted import is_unsorted
+from bitfleet.protocol.classifier.class_names import class_key, is_unsorted
 from bitfleet.protocol.model.architecture import Shape
 from bitfleet.simulation import pictures
 from bitfleet.simulation.setup import SimulationError

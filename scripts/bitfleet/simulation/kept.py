@@ -9,7 +9,7 @@ from typing import TypeVar
 from pydantic import TypeAdapter, ValidationError
 
 from bitfleet.common.files.outputs import write_output
-from bitfleet.common.version import installed_version
+from bitfleet.common.installation import installed_version
 from bitfleet.datasets import Dataset
 from bitfleet.edge.storage.files import AlreadyRunning, exclusive_lock
 from bitfleet.simulation.arguments import create_folder

@@ -16,8 +16,7 @@ from bitfleet.datasets.fit import fit_array, is_grey
 from bitfleet.datasets.idx import has_idx, read_idx
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import StoredArray, StoredFiles, in_fleet
-from bitfleet.protocol.classifier.class_names import spelled_as
-from bitfleet.protocol.classifier.unsorted import is_unsorted
+from bitfleet.protocol.classifier.class_names import is_unsorted, spelled_as
 from bitfleet.protocol.model.architecture import Shape
 from bitfleet.simulation.samples import FASHION_MNIST, handwritten
 

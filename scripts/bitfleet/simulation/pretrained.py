@@ -30,13 +30,11 @@ from bitfleet.edge.training.process import TRAINABLE, FeaturesRequest
 from bitfleet.edge.training.task import Report, TrainerError
 from bitfleet.export.backbone import compute_features
 from bitfleet.protocol.classifier import feature_sums
-from bitfleet.protocol.classifier.class_names import same_names
-from bitfleet.protocol.classifier.linear import LinearClassifier
-from bitfleet.protocol.classifier.test_labels import NO_CLASS
-from bitfleet.protocol.classifier.unsorted import is_ambiguous, is_unsorted
+from bitfleet.protocol.classifier.class_names import is_ambiguous, is_unsorted, same_names
+from bitfleet.protocol.classifier.linear import NO_CLASS, LinearClassifier
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.costs.training_memory import ENGINE
-from bitfleet.protocol.model import rungs, trained_weights
+from bitfleet.protocol.model import method, rungs
 from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.method import STORED, TUNE
 from bitfleet.protocol.model.precision import OF_AGENTS, UInt8
@@ -136,7 +134,7 @@ def _birth(job: Job, rung: str, samples: int, names: tuple[str, ...]) -> Birth:
             STORED,
             TUNE,
             ENGINE,
-            trained_weights.CAPABILITY,
+            method.CENTRES_CAPABILITY,
         ),
         precisions=TRAINABLE,
         costs=tuple(Cost(each, mj, mj, EnergySource.MEASURED) for each, mj in energies_mj.items()),

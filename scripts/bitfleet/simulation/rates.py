@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from bitfleet.aggregator.planner.bits.choice import CHANNEL, MergedRound, NextRound, choose_rates
 from bitfleet.aggregator.planner.bits.policy import Rates, Spreads, side_bytes
 from bitfleet.aggregator.planner.bits.rates import Fixed, policy
-from bitfleet.protocol.costs.channel import FARTHEST_KM, NEAREST_KM
+from bitfleet.protocol.costs.traffic import FARTHEST_KM, NEAREST_KM
 from bitfleet.protocol.model.precision import join
 from bitfleet.simulation.downlink import Fetched
 from bitfleet.simulation.partition import gather

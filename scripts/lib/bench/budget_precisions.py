@@ -23,8 +23,8 @@ from bitfleet.export import ort
 from bitfleet.export.passes import to_onnx
 from bitfleet.export.pictures import synthetic
 from bitfleet.export.writer import LOGITS
+from bitfleet.protocol.costs.cost_model import relative_time
 from bitfleet.protocol.costs.limits import Limits
-from bitfleet.protocol.costs.speed import relative_time
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import parse

@@ -29,8 +29,8 @@ from bitfleet.edge.camera.page.rows import rows_of
 from bitfleet.edge.camera.watching import Watcher
 from bitfleet.edge.settings.camera import Region
 from bitfleet.edge.storage.files import CAMERA_FOLDER
+from bitfleet.protocol.classifier.class_names import qualified_name
 from bitfleet.protocol.classifier.confidence import UNKNOWN
-from bitfleet.protocol.classifier.questions import qualified
 from bitfleet.provisioning import machine
 from bitfleet.simulation.local.processes import Children
 
@@ -118,7 +118,7 @@ def alone(files: Sequence[Path], model: Path, folder: Path) -> Iterator[Figure]:
     shutil.copy(model, network / f"{sha256(model.read_bytes()).hexdigest()}.onnx")
     for number, question in enumerate(QUESTIONS):
         for file in files[number :: len(QUESTIONS)][:MAX_LEARNED]:
-            (place := folder / "pictures" / "door" / qualified(question, class_of(file))).mkdir(
+            (place := folder / "pictures" / "door" / qualified_name(question, class_of(file))).mkdir(
                 parents=True, exist_ok=True
             )
             shutil.copy(file, place)

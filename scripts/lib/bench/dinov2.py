@@ -30,7 +30,7 @@ from bitfleet.export.writer import PICTURES
 from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
 from bitfleet.protocol.classifier.linear import LinearClassifier
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.networks.dinov2 import DINOV2
 from bitfleet.simulation.local.photo_fleet import PhotoFleet, found_in

@@ -20,9 +20,9 @@ from bitfleet.export.writer import PICTURES
 from bitfleet.protocol.classifier.feature_sums import Int64
 from bitfleet.protocol.classifier.flips import Turn, turned
 from bitfleet.protocol.classifier.ridge import LAYOUT_RIDGE, layout_ridge
-from bitfleet.protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.feature_layers import cell_weights
 from bitfleet.protocol.model.precision import Float32, UInt8
-from bitfleet.protocol.networks.builder import LAYOUT_CHANNELS
+from bitfleet.protocol.networks.spec import LAYOUT_CHANNELS
 from bitfleet.simulation.local.photo_fleet import found_in
 
 STRENGTHS: Final = (0.1, 0.3, 1.0, 3.0, 10.0)

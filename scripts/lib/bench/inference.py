@@ -48,8 +48,8 @@ from bitfleet.protocol.model.architecture import Architecture, Tensors
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import parse, variant
-from bitfleet.protocol.networks.builder import CLASSIFIER, LAYOUT
 from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
+from bitfleet.protocol.networks.spec import CLASSIFIER, LAYOUT
 from bitfleet.protocol.operators.onnx_file import UINT8, with_output
 from bitfleet.protocol.targets import Form, rewritten
 from bitfleet.provisioning.machine import describe_machine

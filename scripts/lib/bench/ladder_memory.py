@@ -13,7 +13,7 @@ import psutil
 from evidence import Bound, Figure, at_most, measured
 
 from bench.budget_poor import is_fine_tuned
-from bitfleet.datasets.memory_limit import control_groups
+from bitfleet.common.memory import control_groups
 from bitfleet.edge.system.memory import MEGABYTE
 from bitfleet.simulation.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in
 from bitfleet.simulation.local.processes import Child

@@ -33,7 +33,7 @@ from bitfleet.learning import birth_of
 from bitfleet.model import Model
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import flips
-from bitfleet.protocol.classifier.difference import SCORE_SPREAD
+from bitfleet.protocol.classifier.gain import SCORE_SPREAD
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Offer
 from bitfleet.protocol.wire.tasks import is_tuning, update_architecture
 from bitfleet.provisioning import source

@@ -29,10 +29,9 @@ from bitfleet.edge.inference.classifier.own_classifier import OwnLearner
 from bitfleet.protocol.classifier import confidence, ridge
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
 from bitfleet.protocol.classifier.linear import LinearClassifier
-from bitfleet.protocol.classifier.noise import noise_pictures as pictures_of_noise
-from bitfleet.protocol.classifier.site import MOST_UNLABELLED
-from bitfleet.protocol.classifier.site_file import for_stored_features
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.classifier.regions import noise_pictures
+from bitfleet.protocol.classifier.site import MOST_UNLABELLED, for_stored_features
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Float32, UInt8
 
 
@@ -45,7 +44,7 @@ class Backbone:
 
     @cached_property
     def noise_NI(self) -> UInt8:
-        return np.asarray(self.model.extractor.stored(pictures_of_noise(self.model.network.input_shape)), np.uint8)
+        return np.asarray(self.model.extractor.stored(noise_pictures(self.model.network.input_shape)), np.uint8)
 
 
 @dataclass(frozen=True)

@@ -27,11 +27,10 @@ from bitfleet.datasets.load import open_source
 from bitfleet.edge.inference.classifier.feature_cache import features_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.protocol.classifier import ridge
-from bitfleet.protocol.classifier.conflicts import Examiner, HoldOutCodes
+from bitfleet.protocol.classifier.conflicts import Examiner, HoldOutCodes, Sides, Standing, Verdicts
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
 from bitfleet.protocol.classifier.linear import LinearClassifier
-from bitfleet.protocol.classifier.sides import Sides, Standing, Verdicts
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import UInt8
 
 SEVEN: Final = ("goods", "fruit", "trail", "waste", "bees", "meters", "parking")

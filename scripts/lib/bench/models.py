@@ -30,7 +30,7 @@ from bitfleet.model import Model
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import held_out_patch
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES
-from bitfleet.protocol.costs.speed import predicted_ms, relative_time
+from bitfleet.protocol.costs.cost_model import predicted_ms, relative_time
 from bitfleet.protocol.model import patch
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.operators import kernels

@@ -50,7 +50,7 @@ from bitfleet.aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from bitfleet.common.version import installed_version
+from bitfleet.common.installation import installed_version
 from bitfleet.protocol.wire.messages import TELEMETRY_S
 from bitfleet.simulation.local.processes import AggregatorApi, ProcessFleet, cpu_s
 from bitfleet.simulation.local.stand_in import BIRTH, PRECISIONS

@@ -35,7 +35,7 @@ from bench import runtimes
 from bench.harness import finish, inference_ms, limited, of_the_tests, options, progress, ratios
 from bench.runtimes import Pictures
 from bitfleet.export.pictures import MAX_PICTURES, load_pictures
-from bitfleet.protocol.targets.exact_file import ExactFile
+from bitfleet.protocol.targets import ExactFile
 
 Logits = Callable[[Pictures], Any]
 """Computes the logits of one picture, uint8[H, W, C]."""

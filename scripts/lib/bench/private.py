@@ -28,7 +28,7 @@ from flower.fleet import Rounds
 from bench.harness import finish, options, progress, ratios, timed
 from bitfleet.protocol.codec.payload import Content, Header
 from bitfleet.protocol.model.architecture import Tensors
-from bitfleet.protocol.privacy.masked_update import mask
+from bitfleet.protocol.privacy.masked_payloads import mask_votes
 from bitfleet.protocol.privacy.masks import SEED_BYTES, lane_bits
 from bitfleet.protocol.privacy.sealing import HelperKey, Origin, introduce
 from bitfleet.protocol.privacy.votes import BYTES_PER_VOTE, RECIPE, draw, leanings
@@ -88,7 +88,7 @@ def send(header: Header, update: Tensors, devices: int) -> int:
     votes = draw(leanings_N, os.urandom(BYTES_PER_VOTE * leanings_N.size))
     origin = Origin("fleet", "", 1, bytes(16), lane_bits(devices), "device", "task", b"", bytes(32))
     randomness = os.urandom(SEED_BYTES * len(HELPERS))
-    payload, seeds = mask(header, votes, HELPERS, origin, KEY, randomness)
+    payload, seeds = mask_votes(header, votes, HELPERS, origin, KEY, randomness)
     digest = sha256(payload).digest()
     chunk_bytes = 1 << 16
     nonce = bytes(16)

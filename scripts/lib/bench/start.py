@@ -23,10 +23,10 @@ from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.own_classifier import OwnLearner
 from bitfleet.protocol.classifier import confidence, ridge
 from bitfleet.protocol.classifier.linear import LinearClassifier
-from bitfleet.protocol.classifier.noise import noise_pictures
-from bitfleet.protocol.classifier.site_file import for_stored_features
+from bitfleet.protocol.classifier.regions import noise_pictures
+from bitfleet.protocol.classifier.site import for_stored_features
 from bitfleet.protocol.classifier.start import StartClassifier
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 
 START_PICTURES: Final = 20
 NEW_PICTURES: Final = 5

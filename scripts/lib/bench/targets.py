@@ -22,8 +22,7 @@ import bitfleet
 from bench.harness import finish, limited, options, progress, scratch
 from bitfleet.export.pictures import MAX_PICTURES, load_pictures
 from bitfleet.export.targets import answers, exact_answers, likeness
-from bitfleet.protocol.targets.exact_file import ExactFile
-from bitfleet.protocol.targets.forms import FEATURES, TARGETS, rewritten
+from bitfleet.protocol.targets import FEATURES, TARGETS, ExactFile, rewritten
 
 QUICK_PICTURES: Final = 20
 LEAST_AGREEMENT: Final = {"tensorrt": 98.5, "openvino": 99, "rknn": 95.5}

@@ -14,11 +14,10 @@ from socketserver import BaseRequestHandler, ThreadingTCPServer
 from typing import Final, Protocol
 
 from bench.traffic_kinds import Kind, Traffic, kinds_in
-from bitfleet.protocol.codec.varint import read_varint
 from bitfleet.protocol.errors import Incomplete
 from bitfleet.protocol.wire.envelope import open_envelope
 from bitfleet.protocol.wire.messages import ModelOffer, Offer
-from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.reader import Reader, read_varint
 from bitfleet.protocol.wire.signing import VerifyKey
 
 HOST: Final = "127.0.0.1"

@@ -25,9 +25,9 @@ from bitfleet.export.passes import to_onnx
 from bitfleet.export.writer import LOGITS, PICTURES
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer
+from bitfleet.protocol.model.feature_layers import GRID
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.method import Method
-from bitfleet.protocol.model.pooling import GRID
 from bitfleet.protocol.model.precision import Precision
 
 LEARNING_RATE: Final = 0.01

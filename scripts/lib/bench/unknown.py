@@ -38,9 +38,9 @@ from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.fold_sums import total_sums
 from bitfleet.edge.inference.session import session_of, verified_session, with_features
 from bitfleet.export.writer import attach_metadata
-from bitfleet.protocol.classifier import confidence, regions, unknown
-from bitfleet.protocol.classifier.noise import noise_pictures
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.classifier import confidence, regions
+from bitfleet.protocol.classifier.regions import noise_pictures
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import UInt8
 
 PRETRAINED: Final = ("resnet18:W8A8", "resnet18:W4A4@96", "mobilenetv2:W8A8", "dinov2:W8A8")
@@ -133,7 +133,7 @@ class Trial:
             facts = self._facts(model, name, for_limit_NI)
             own_NI = codes_of(self.features(model, self._part(name, "test")))
             shown = (own_NI, codes_of(others)[sources_N != _source_of(name)], noise_NI)
-            results.append(Result(name, facts, _shares(unknown.parse(facts), shown)))
+            results.append(Result(name, facts, _shares(confidence.parse_unknown_rule(facts), shown)))
         return results
 
     def _part(self, name: str, part: str) -> Path:
@@ -197,7 +197,7 @@ def run_backbone(model: FeatureModel, pictures_NCHW: UInt8) -> UInt8:
     return np.concatenate([model.extractor.stored(each[None]) for each in pictures_NCHW]).astype(np.uint8)
 
 
-def _shares(rule: unknown.Rule | None, shown: Sequence[UInt8]) -> Shares:
+def _shares(rule: confidence.Rule | None, shown: Sequence[UInt8]) -> Shares:
     return Shares(*(100 * float(rule.strangers(codes_NI).mean()) if rule else 0.0 for codes_NI in shown))
 
 
@@ -219,7 +219,7 @@ def _figures(title: str, results: Sequence[Result]) -> Iterator[Figure]:
         digits=1,
     )
     yield _mean(f"{title}.noise", {each.name: each.shares.noise for each in results})
-    size_kb = max(len(each.facts.get(regions.KEY, "")) for each in results) / 1000
+    size_kb = max(len(each.facts.get(regions.REGIONS_KEY, "")) for each in results) / 1000
     yield measured(f"{title}.size", size_kb, "kB", at_most(40), "more in a file", digits=1)
 
 
@@ -230,7 +230,7 @@ def _mean(name: str, by_set: Mapping[str, float], bound: Bound | None = None) ->
 
 def _added_time(model: FeatureModel, facts: Mapping[str, str]) -> Figure:
     """Time single pictures with and without the rule, in turns."""
-    data = attach_metadata(model.path.read_bytes(), unknown.entries(facts))
+    data = attach_metadata(model.path.read_bytes(), confidence.unknown_entries(facts))
     with_rule = verified_session(session_of(with_features(data)), model.network)
     sessions = (with_rule, replace(with_rule, centres=None))
     picture_1CHW = noise_pictures(model.network.input_shape)[-1:]

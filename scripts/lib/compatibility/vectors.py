@@ -22,12 +22,11 @@ from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.codec import payload
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode
 from bitfleet.protocol.errors import Refusal
-from bitfleet.protocol.model.architecture import Norm
-from bitfleet.protocol.model.network_table import network_table
+from bitfleet.protocol.model.architecture import Norm, network_table
+from bitfleet.protocol.model.method import centres_of
 from bitfleet.protocol.model.precision import Precision, parse_several
-from bitfleet.protocol.model.trained_weights import centres_of
 from bitfleet.protocol.networks import FAMILIES, cnn4
-from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy import masked_payloads
 from bitfleet.protocol.wire import envelope
 from bitfleet.protocol.wire.messages import (
     GUARDED_BY_SESSION,
@@ -222,7 +221,7 @@ def headers() -> Vector:
             {"header": "envelope", "fields": [*_fields(envelope.Head), body]},
             {"header": "payload", "fields": _fields(payload.Header)},
             {"header": "sums", "fields": _fields(feature_sums.SumsHeader)},
-            {"header": "masked sums", "fields": _fields(masked_sums.MaskedSumsHeader)},
+            {"header": "masked sums", "fields": _fields(masked_payloads.MaskedSumsHeader)},
         ],
     }
 

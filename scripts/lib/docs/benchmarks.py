@@ -19,9 +19,8 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from bitfleet.edge.measure.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
-from bitfleet.protocol.costs.ranges import Span, predicted_range_ms
-from bitfleet.protocol.model.rung_names import with_pixels
-from bitfleet.protocol.model.rungs import parse_rung, precision_of
+from bitfleet.protocol.costs.cost_model import Span, predicted_range_ms
+from bitfleet.protocol.model.rungs import parse_rung, precision_of, with_pixels
 from bitfleet.provisioning.source import ROOT
 from docs import ladder_chart
 from docs.markdown import MANUAL, filled

@@ -3,7 +3,7 @@
 from typing import Final
 
 from bitfleet.aggregator.roles import ANONYMOUS, GIVEN, LEAST, Actor, Role
-from bitfleet.protocol.wire.rights import DEVICE_RIGHTS
+from bitfleet.protocol.wire.topics import DEVICE_RIGHTS
 from docs.markdown import table
 
 DEVICES: Final = ("member", "pending device", "revoked device")

@@ -16,31 +16,28 @@ from bitfleet.aggregator.merge import MergeError, PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
 from bitfleet.aggregator.merge.vote_sum import VoteSum
-from bitfleet.protocol.classifier import feature_sums, flip_probe, grouping, held_out, held_out_patch, sums_patch
-from bitfleet.protocol.classifier.grouping import Grouping
-from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.classifier import feature_sums, flips, held_out, held_out_patch, sums_patch
+from bitfleet.protocol.classifier.held_out import Grouping
+from bitfleet.protocol.classifier.sums_patch import SumsUpload
 from bitfleet.protocol.codec.base import Coder
 from bitfleet.protocol.codec.bitpack import Bitpack
 from bitfleet.protocol.codec.golomb import Golomb
 from bitfleet.protocol.codec.huffman import Huffman
 from bitfleet.protocol.codec.layout import layout_of_head
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode, read, read_header
-from bitfleet.protocol.codec.range_coder import RangeCoder
-from bitfleet.protocol.codec.range_queue import PlainDecoder, PlainEncoder
+from bitfleet.protocol.codec.range_coder import PlainDecoder, PlainEncoder, RangeCoder
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.codec.rotation import padded_size
-from bitfleet.protocol.codec.varint import read_varint, varint
 from bitfleet.protocol.model import patch, weight_patch
 from bitfleet.protocol.model.precision import Precision, join, parse_several
 from bitfleet.protocol.networks import parse
 from bitfleet.protocol.operators import onnx_file
-from bitfleet.protocol.privacy import masked_sums
-from bitfleet.protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
-from bitfleet.protocol.privacy.sealing import HelperKey
+from bitfleet.protocol.privacy import masked_payloads
+from bitfleet.protocol.privacy.sealing import DeviceSet, HelperKey, SetRefused, open_seeds
 from bitfleet.protocol.wire.chunks import Assembly, chunk_count, from_bitmap, to_bitmap
-from bitfleet.protocol.wire.envelope import DOMAIN, Stamp, open_envelope, seal
+from bitfleet.protocol.wire.envelope import DOMAIN, NOTHING_SEEN, Stamp, admit, open_envelope, seal
 from bitfleet.protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
-from bitfleet.protocol.wire.replay import NOTHING_SEEN, admit
+from bitfleet.protocol.wire.reader import read_varint, varint
 from bitfleet.protocol.wire.topics import Topics
 from fuzzing.compare import (
     Disagreement,
@@ -312,8 +309,8 @@ def sums_seeds() -> Iterator[bytes]:
 
 
 def run_probe(data: bytes) -> None:
-    if cells := outcome(lambda: flip_probe.found_in(data)):
-        require_same(flip_probe.encode(flip_probe.total(cells)), flip_probe.encode(cells), "cells of a probe")
+    if cells := outcome(lambda: flips.probe_in(data)):
+        require_same(flips.encode_probe(flips.add_cells(cells)), flips.encode_probe(cells), "cells of a probe")
 
 
 def probe_seeds() -> Iterator[bytes]:
@@ -321,12 +318,12 @@ def probe_seeds() -> Iterator[bytes]:
         codes_NVI = np.arange(12 * count, dtype=np.uint8).reshape(count, 4, 3)
         labels_N = np.arange(count) % 3
         sums = feature_sums.FeatureSums.of(codes_NVI[:, 0], labels_N, np.arange(count))
-        cells = flip_probe.total(map(flip_probe.of_picture, codes_NVI, labels_N.tolist(), range(count)))
-        yield feature_sums.encode(sums, bytes(32), bytes(32), probe=flip_probe.encode(cells))
+        cells = flips.add_cells(map(flips.cell_of_picture, codes_NVI, labels_N.tolist(), range(count)))
+        yield feature_sums.encode(sums, bytes(32), bytes(32), probe=flips.encode_probe(cells))
 
 
 def run_masked_sums(data: bytes) -> None:
-    ours = outcome(lambda: masked_sums.read(data))
+    ours = outcome(lambda: masked_payloads.read_masked_sums(data))
     theirs = other(lambda: independent.lanes_of_sums(data))
     require_same(ours and bytes(ours[1]), theirs, "lanes of masked sums")
 
@@ -346,12 +343,12 @@ def run_held_out(data: bytes) -> None:
 def run_score(data: bytes) -> None:
     if (score := outcome(lambda: held_out.decode_score(data))) is not None:
         require_same(held_out.encode_score(score), data, "score round trip")
-    outcome(lambda: grouping.decode_with_score(data))
+    outcome(lambda: held_out.decode_with_score(data))
 
 
 def score_seeds() -> Iterator[bytes]:
     yield from (held_out.encode_score(held_out.Score(8**at, 7**at, 2**at, 1.5**at)) for at in range(8))
-    yield held_out.encode_score(held_out.Score(8, 7)) + grouping.encode(Grouping("days", 2, 5))
+    yield held_out.encode_score(held_out.Score(8, 7)) + held_out.encode_grouping(Grouping("days", 2, 5))
 
 
 def held_out_seeds() -> Iterator[bytes]:

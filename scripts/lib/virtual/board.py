@@ -9,7 +9,7 @@ from typing import Final
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import SHORT_NAMES, board_of
 from bitfleet.protocol.costs.budget import predicted_waiting_j
-from bitfleet.protocol.costs.inference import Inference, daily_j, predict_on_board
+from bitfleet.protocol.costs.cost_model import Inference, daily_j, predict_on_board
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import Cost, EnergySource
 from bitfleet.protocol.wire.spending import BudgetUse, Spending

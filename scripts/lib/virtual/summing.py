@@ -10,7 +10,7 @@ import numpy as np
 
 from bitfleet.edge.agent.birth import abilities
 from bitfleet.edge.training.process import TRAINABLE
-from bitfleet.protocol.classifier import feature_sums, flips, grouping, model_labelled
+from bitfleet.protocol.classifier import feature_sums, flips, held_out, model_labelled
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
 from bitfleet.protocol.classifier.held_out import Score, encode_score
 from bitfleet.protocol.costs.picture_price import BOOKED
@@ -37,7 +37,7 @@ RIGHT_WITHOUT_BITS: Final = 78
 PRICE_RISE: Final = 1.05
 KINDS: Final = 20
 """Devices share this many sets of pictures, because 10,000 different sums would take an hour to make."""
-_GROUPING: Final = grouping.Grouping(HeldBack.DAYS.value, 10, grouping.class_bits(range(len(CLASSES))))
+_GROUPING: Final = held_out.Grouping(HeldBack.DAYS.value, 10, held_out.class_bits(range(len(CLASSES))))
 _ANSWERS: Final = tuple(
     Answers(at, (at + off) % len(CLASSES), count) for at in range(len(CLASSES)) for off, count in ((0, 9), (1, 1))
 )
@@ -127,7 +127,7 @@ class SummingAgent(VirtualAgent):
     def payload_for(self, offer: Offer) -> bytes:
         if offer.held_out:
             score = _score_at(offer.precision)
-            return encode_score(score) + (grouping.encode(_GROUPING) if offer.folds else b"")
+            return encode_score(score) + (held_out.encode_grouping(_GROUPING) if offer.folds else b"")
         if offer.features:
             return sums_of(self.kind, offer.backbone)
         return _shared_update(replace(offer, task="0" * len(offer.task), nonce=bytes(len(offer.nonce)), seed=0))

@@ -23,7 +23,7 @@ from bitfleet.aggregator.server.service import broker_address
 from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.membership import join_bytes
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.simulation.local.in_process import SERVER_KEY

@@ -27,7 +27,7 @@ from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.storage.tables import Device, KeyValue, Model
 from bitfleet.protocol import networks
-from bitfleet.protocol.classifier.unknown import file_without_centres
+from bitfleet.protocol.classifier.confidence import file_without_centres
 from bitfleet.protocol.errors import ExpectedError
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.simulation.local.stand_in import BIRTH

@@ -13,7 +13,7 @@ from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.tables import Applicant, Audit, Device, Token
-from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.membership import join_bytes
 from bitfleet.protocol.wire.messages import Telemetry
 from bitfleet.protocol.wire.signing import SigningKey
 

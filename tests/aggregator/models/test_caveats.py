@@ -7,7 +7,7 @@ from support.fleets.ladder_fleet import Ladder
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.planner.versions.accuracy import NEW_BASIS_S, Basis, ModelAccuracy
 from bitfleet.model import _from_record
-from bitfleet.protocol.classifier import grouping
+from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS
 
 ON_DAYS = ModelAccuracy(version=1, value=0.76, basis=Basis.DAYS, pictures=120, measured=120, groups=6, devices=1)
@@ -89,9 +89,9 @@ def test_a_fleet_gives_no_figure_for_small_classes(open_fleet: Opener):
 @pytest.mark.scenario
 def test_the_next_versions_keep_a_change_of_basis(open_fleet: Opener):
     ladder = Ladder.of(open_fleet, {"W8A8": (80,)})
-    ladder.grouping = grouping.encode(grouping.Grouping("", 0, 0b11))
+    ladder.grouping = held_out.encode_grouping(held_out.Grouping("", 0, 0b11))
     assert not stated(ladder).caveats
-    ladder.grouping = grouping.encode(grouping.Grouping("days", 5, 0b11))
+    ladder.grouping = held_out.encode_grouping(held_out.Grouping("days", 5, 0b11))
     for count in (51, 52):
         ladder.label("a", ant=range(count))
         accuracy = stated(ladder)

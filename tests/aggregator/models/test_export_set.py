@@ -24,7 +24,7 @@ from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Device, Export, Model, Round, RoundState
 from bitfleet.export.batch import ExportJob
 from bitfleet.export.cache import Cache
-from bitfleet.protocol.classifier.unknown import file_without_centres
+from bitfleet.protocol.classifier.confidence import file_without_centres
 from bitfleet.protocol.model.precision import Precision
 
 ROOT = Path(__file__).parents[3]

@@ -13,7 +13,7 @@ from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 from bitfleet.aggregator.models import export_set
 from bitfleet.aggregator.storage.tables import Export
 from bitfleet.common.progress import ignore
-from bitfleet.protocol.classifier import regions, sums_patch, unknown
+from bitfleet.protocol.classifier import confidence, regions, sums_patch
 from bitfleet.protocol.classifier.confidence import CENTRES, CLASS_LIMITS, LIMIT, Centres
 from bitfleet.protocol.classifier.metadata import facts_in
 
@@ -42,9 +42,9 @@ def test_no_exported_file_has_centres(open_fleet: Opener, tmp_path: Path, has_ea
     assert (sha256(exported).hexdigest() == digest) != has_early_agent
     for facts in map(facts_in, (exported, with_card)):
         assert facts.keys().isdisjoint({CENTRES, LIMIT, CLASS_LIMITS})
-        assert facts[regions.KEY] == offered[regions.KEY]
+        assert facts[regions.REGIONS_KEY] == offered[regions.REGIONS_KEY]
 
 
 def test_centres_stay_where_they_are_the_only_test_for_unknown() -> None:
     facts = Centres(np.ones((2, 8), np.uint8), 99).facts()
-    assert unknown.without_centres(facts) == facts
+    assert confidence.without_centres(facts) == facts

@@ -12,11 +12,10 @@ from bitfleet.aggregator.planner.versions.accuracy import (
     on_test_pictures,
     pair_results,
 )
-from bitfleet.protocol.classifier import grouping as grouping_module
+from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.accuracy import Claim
-from bitfleet.protocol.classifier.change import Change, judge_change
-from bitfleet.protocol.classifier.grouping import Grouping
-from bitfleet.protocol.classifier.held_out import Score, encode_score
+from bitfleet.protocol.classifier.gain import Change, judge_change
+from bitfleet.protocol.classifier.held_out import Grouping, Score, encode_score
 from bitfleet.protocol.errors import Malformed
 
 OBJECTS = Grouping("objects", 2, 0b11)
@@ -83,9 +82,9 @@ def test_few_pictures_never_deny_a_gain(gain: float, pictures: int, groups: int,
 def test_an_impossible_grouping_is_rejected(grouping: str) -> None:
     """BF-243."""
     score = encode_score(Score(2, 1))
-    assert grouping_module.decode_with_score(score + bytes.fromhex("020200000003")) == (Score(2, 1), OBJECTS)
+    assert held_out.decode_with_score(score + bytes.fromhex("020200000003")) == (Score(2, 1), OBJECTS)
     with pytest.raises(Malformed):
-        grouping_module.decode_with_score(score + bytes.fromhex(grouping))
+        held_out.decode_with_score(score + bytes.fromhex(grouping))
 
 
 def test_two_models_are_paired_on_the_pictures_that_both_have_classified() -> None:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from bitfleet.aggregator.planner.versions.flips import Decision, allowed, helpful
-from bitfleet.protocol.classifier import flip_probe
+from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier.flips import Turn
 
 ROOTS = 32
@@ -20,7 +20,7 @@ def centres(classes: int) -> np.ndarray:
 def judged(centres_KVI: np.ndarray, before: Turn = Turn.NONE, seed: int = 0) -> Turn | None:
     labels = [label for label in range(len(centres_KVI)) for _ in range(20)]
     codes_NVI = np.random.default_rng([1, seed]).normal(128 + centres_KVI[labels], 15).clip(0, 255).astype(np.uint8)
-    return allowed(flip_probe.total(map(flip_probe.of_picture, codes_NVI, labels, range(len(labels)))), ROOTS, before)
+    return allowed(flips.add_cells(map(flips.cell_of_picture, codes_NVI, labels, range(len(labels)))), ROOTS, before)
 
 
 @pytest.mark.parametrize("classes", [2, 20])
@@ -73,5 +73,5 @@ def test_only_a_new_class_suspends_a_decision(pictures, applies, is_outdated) ->
     ids=["older agents", "they help together", "one helps", "upside-down signs"],
 )
 def test_flips_that_lose_on_validation_pictures_are_dropped(keeping, gains, chosen) -> None:
-    silent = flip_probe.Cell(0, 0, 1, np.zeros((4, 1), np.int64))
-    assert helpful(flip_probe.total([silent, replace(silent, gains=gains)]), keeping) == chosen
+    silent = flips.Cell(0, 0, 1, np.zeros((4, 1), np.int64))
+    assert helpful(flips.add_cells([silent, replace(silent, gains=gains)]), keeping) == chosen

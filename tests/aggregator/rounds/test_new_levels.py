@@ -4,7 +4,7 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.protocol.model.levels import CAPABILITY
+from bitfleet.protocol.model.architecture import LEVELS_CAPABILITY
 from bitfleet.protocol.networks import parse
 
 pytestmark = pytest.mark.scenario
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.scenario
 
 def report(ladder: Ladder, name: str, levels: str) -> None:
     device = ladder.fleet.devices[name]
-    device.say_birth(codecs=(*device.birth["codecs"], CAPABILITY), levels=levels)
+    device.say_birth(codecs=(*device.birth["codecs"], LEVELS_CAPABILITY), levels=levels)
     ladder.rest()
 
 

@@ -12,7 +12,8 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner.trainers import team
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.costs.training_memory import ENGINE
-from bitfleet.protocol.model import rungs, trained_weights
+from bitfleet.protocol.model import method as trained_weights
+from bitfleet.protocol.model import rungs
 from bitfleet.protocol.model.method import STORED, TUNE
 from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
 from bitfleet.protocol.wire.messages import Offer
@@ -66,7 +67,7 @@ def test_the_smallest_board_trains_only_the_centres_of_low_rungs(
 ) -> None:
     settings = {**NEW_FLEET, **SOLVED, "method": method}
     job = Job(architecture=PHOTOGRAPHS, **settings)
-    device = board(memory_bytes, ENGINE, TUNE, rungs.CAPABILITY, trained_weights.CAPABILITY)
+    device = board(memory_bytes, ENGINE, TUNE, rungs.CAPABILITY, trained_weights.CENTRES_CAPABILITY)
     assert tuple(name for name in RESNET_RUNGS if not team.why_unable(job, device, name)) == able
 
 

@@ -9,7 +9,7 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from bitfleet.aggregator.api.rounds import energy_view
 from bitfleet.aggregator.scheduler import energy_ledger
 from bitfleet.aggregator.storage.tables import Energy, Task
-from bitfleet.protocol.costs.channel import Channel
+from bitfleet.protocol.costs.traffic import Channel
 from bitfleet.protocol.errors import Refusal
 from bitfleet.protocol.wire.messages import EnergySource, Purpose, Spent
 

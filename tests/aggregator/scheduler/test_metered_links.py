@@ -12,7 +12,7 @@ from bitfleet.aggregator.storage.tables import Model
 from bitfleet.protocol.classifier import sums_patch
 from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.costs.energy import backbone_bytes
-from bitfleet.protocol.costs.label_traffic import LabelTraffic
+from bitfleet.protocol.costs.traffic import LabelTraffic
 from bitfleet.protocol.model import weight_patch
 
 RIGHT = {"W8A8": (90, 92), "W4A4": (86, 90), "W1A4": (50, 88)}

@@ -22,7 +22,7 @@ from bitfleet.aggregator.storage.secret_files import SecretError
 from bitfleet.aggregator.storage.tables import Certificate
 from bitfleet.aggregator.transport.authority import Authority, RequestRefused, requested_key
 from bitfleet.aggregator.transport.keyring import Keyring
-from bitfleet.protocol.wire.enrolment import proof_bytes, split_token
+from bitfleet.protocol.wire.membership import proof_bytes, split_token
 from bitfleet.protocol.wire.signing import SigningKey
 
 NOW = 1.8e9

@@ -41,11 +41,11 @@ from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.model import patch
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy import masked_payloads
+from bitfleet.protocol.privacy.masked_payloads import terms_of_sums
 from bitfleet.protocol.privacy.masks import MaskedSum, sum_of_masks
 from bitfleet.protocol.privacy.sealing import HelperKey, Origin, check_boxes, introduce
-from bitfleet.protocol.privacy.terms import terms_of_sums
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import (
     MAX_ANSWERS,
     Answers,
@@ -233,7 +233,7 @@ def test_a_device_masks_its_sums_for_the_helpers_that_it_trusts(folder: Path, ag
     hall, seeds_key = SigningKey.generate(), HelperKey.generate()
     (folder / "edge.toml").write_text(f'helpers = ["{Identity("hall", hall.public.raw)}"]')
     with agent(folder, *options(folder, aggregator), "--config", folder / "edge.toml"):
-        assert masked_sums.CAPABILITY in aggregator.wait_for(Birth).codecs
+        assert masked_payloads.MASKED_SUMS in aggregator.wait_for(Birth).codecs
         ask(aggregator, model_of(0), "plain")
         assert "its update would not be masked for hall" in aggregator.wait_for(Decline).detail
         helper = introduce(hall, TOPICS.fleet, "hall", seeds_key.public)
@@ -241,14 +241,16 @@ def test_a_device_masks_its_sums_for_the_helpers_that_it_trusts(folder: Path, ag
         manifest = aggregator.take_payload()
         aggregator.receipt(manifest)
         assert (manifest.samples, manifest.loss, manifest.accuracy) == (1, 0, 0)
-        header, lanes = masked_sums.read(aggregator.payload)
+        header, lanes = masked_payloads.read_masked_sums(aggregator.payload)
         of_update = DEVICE, offer.task, manifest.digest, terms_of_sums(offer)
-        origin = Origin(TOPICS.fleet, offer.job, offer.round, offer.round_id, masked_sums.LANE_BITS, *of_update)
+        origin = Origin(
+            TOPICS.fleet, offer.job, offer.round, offer.round_id, masked_payloads.SUMS_LANE_BITS, *of_update
+        )
         (box,) = check_boxes(VerifyKey(aggregator.device_key), origin, manifest.seeds, 1)
         total = MaskedSum(header.lanes)
         total.add(lanes)
         total.subtract(sum_of_masks([seeds_key.open(box, origin)], header.lanes))
-        sums = masked_sums.total_of(total.totals(), header.inputs, len(FLEET))
+        sums = masked_payloads.sums_from_totals(total.totals(), header.inputs, len(FLEET))
         assert_equal(sums, expected(folder, model_of(0)))
         judges = held_out.decode(held_out.encode(ridge.solve(sums, 1.0).held_out))
         offered = offer_model(aggregator, judges, 1)

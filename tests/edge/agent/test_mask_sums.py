@@ -9,11 +9,10 @@ from support.commands.edge_support import DEVICE, TOPICS, ScriptedAggregator, br
 from support.fleets.masked_devices import key_of, member, seeds_of, set_of
 from support.fleets.real_fleet import agent
 
-from bitfleet.protocol.privacy.device_set import DeviceSet
 from bitfleet.protocol.privacy.masks import sum_of_masks
-from bitfleet.protocol.privacy.sealing import check_helper
+from bitfleet.protocol.privacy.sealing import DeviceSet, check_helper
 from bitfleet.protocol.wire.chunks import Assembly, to_bitmap
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import Birth, Decline, Helper, Manifest, MaskRequest, Need, Outcome, Receipt
 
 pytestmark = pytest.mark.processes

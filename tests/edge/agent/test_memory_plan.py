@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.inputs.service_memory import ZERO_2_W_BYTES
 
-from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.edge.agent.memory_plan import CAMERA_BYTES, agent_memory_bytes, paused_trainer_limit_bytes
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.settings.config import Config

@@ -24,8 +24,8 @@ from bitfleet.edge.inference.classifier.feature_cache import features_of
 from bitfleet.edge.inference.classifier.feature_tasks import answers_of, sums_of
 from bitfleet.edge.settings.camera import CameraConfig, Region
 from bitfleet.protocol.classifier import held_out, ridge
+from bitfleet.protocol.classifier.class_names import decode_same, encode_same
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
-from bitfleet.protocol.classifier.questions import decode_same, encode_same
 
 pytestmark = pytest.mark.quick
 

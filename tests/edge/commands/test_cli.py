@@ -26,7 +26,7 @@ from bitfleet.edge.training.reference.trainer import train
 from bitfleet.edge.training.task import TrainingTask, write_result
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import Birth, State, Status, Telemetry
 
 

@@ -27,7 +27,7 @@ from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.system.gpu import has_nvidia_gpu
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import Backend
 from bitfleet.protocol.wire.signing import SigningKey
 

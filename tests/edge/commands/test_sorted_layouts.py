@@ -11,7 +11,7 @@ from support.inputs.colours import BLUE, GREEN, GREY, RED, UNSURE, contents, pai
 from bitfleet.datasets.set_aside import RECORD_FILE
 from bitfleet.edge.inference.sorted_layout import station_folders
 from bitfleet.export.writer import attach_metadata
-from bitfleet.protocol.classifier.learned import LearnedFrom
+from bitfleet.protocol.classifier.metadata import LearnedFrom
 
 SORTED = Path("sorted")
 

@@ -17,7 +17,7 @@ from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.storage.lifecycle import Lifecycle
-from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.membership import join_bytes
 from bitfleet.protocol.wire.signing import SigningKey
 
 SERVER = SigningKey.generate().public.raw.hex()

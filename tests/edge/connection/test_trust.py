@@ -32,7 +32,7 @@ from bitfleet.edge.connection.renewal import Renewal
 from bitfleet.edge.connection.trust import Trust, TrustError
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import exclusive_lock
-from bitfleet.protocol.wire.enrolment import join_token, split_token
+from bitfleet.protocol.wire.membership import join_token, split_token
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.topics import Topics
 

@@ -14,7 +14,7 @@ from rich.console import Console
 from support.inputs.measure_support import closed_schema, document, measured
 from support.servers.mqtt_client import eventually
 
-from bitfleet.common import spinner
+from bitfleet.common import terminal
 from bitfleet.edge.measure.document import Limits, read_document, write_document
 from bitfleet.edge.measure.history import entries_of
 from bitfleet.edge.measure.ladder import Ladder, ladder_of_listing
@@ -124,7 +124,7 @@ def test_a_peak_of_memory_is_not_that_of_earlier_work() -> None:
 
 
 def test_a_wait_for_files_is_not_silent_in_a_log(monkeypatch) -> None:
-    monkeypatch.setattr(spinner, "LINE_EVERY_S", 0.01)
+    monkeypatch.setattr(terminal, "LINE_EVERY_S", 0.01)
     log = io.StringIO()
-    with spinner.spinner_or_lines(Console(file=log, force_terminal=False), lambda: "waiting"):
+    with terminal.spinner_or_lines(Console(file=log, force_terminal=False), lambda: "waiting"):
         eventually(lambda: "waiting\nwaiting" in log.getvalue(), "two lines")

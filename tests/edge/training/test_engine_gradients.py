@@ -20,9 +20,8 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import layout, trained_owners
 from bitfleet.protocol.model.architecture import LOG_STEPS, Architecture, Role, Tensors
 from bitfleet.protocol.model.initial import initial_tensors
-from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.method import Method, trained_part
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.trained_weights import trained_part
 
 TOLERANCE = 1e-4
 RESNET = "resnet18:width=0.125,stem=3x3,input=3x18x21,classes=5"

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bitfleet.common.heap import release_memory
+from bitfleet.common.memory import release_memory
 from bitfleet.edge.system.memory import MEGABYTE, memory
 from bitfleet.edge.training.engine.workspace import pages
 from bitfleet.edge.training.swap import SwapFile, allow_swapping

@@ -21,9 +21,8 @@ from bitfleet.edge.training.reference.trainer import TorchLearner
 from bitfleet.edge.training.task import TrainerError, TrainingTask, Work
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors
-from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.method import Method, trained_part
 from bitfleet.protocol.model.precision import parse_several
-from bitfleet.protocol.model.trained_weights import trained_part
 
 pytestmark = pytest.mark.usefixtures("rough_steps")
 

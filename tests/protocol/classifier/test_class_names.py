@@ -2,7 +2,14 @@
 
 import pytest
 
-from bitfleet.protocol.classifier.class_names import MAX_BYTES, Match, class_list_error, match, question, sendable
+from bitfleet.protocol.classifier.class_names import (
+    MAX_BYTES,
+    Match,
+    ask_about_unknown,
+    class_list_error,
+    match,
+    sendable,
+)
 from bitfleet.protocol.wire.messages import MAX_CLASS_NAME
 
 
@@ -23,8 +30,8 @@ def test_a_name_that_is_not_utf_8_finds_its_class() -> None:
     ],
 )
 def test_uncertain_names_raise_a_question(found: tuple[str, ...], fleet: tuple[str, ...], asked: str) -> None:
-    assert asked in question(found, fleet)
-    assert bool(asked) == bool(question(found, fleet))
+    assert asked in ask_about_unknown(found, fleet)
+    assert bool(asked) == bool(ask_about_unknown(found, fleet))
 
 
 def test_ten_thousand_names_are_cut_to_a_message_and_asked_about_quickly() -> None:
@@ -32,7 +39,7 @@ def test_ten_thousand_names_are_cut_to_a_message_and_asked_about_quickly() -> No
     assert sendable(numbers) == numbers
     long = tuple(f"{number}{'x' * 300}" for number in range(10_000))
     assert len(sendable(long)) == MAX_BYTES // (MAX_CLASS_NAME + 3)
-    assert len(question(long, numbers)) < 1000
+    assert len(ask_about_unknown(long, numbers)) < 1000
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,8 @@ import numpy as np
 import pytest
 
 from bitfleet.protocol.classifier import ridge
-from bitfleet.protocol.classifier.conflicts import Cause, Examiner, HoldOutCodes, _left_out_scores
+from bitfleet.protocol.classifier.conflicts import Cause, Examiner, HoldOutCodes, Sides, Standing, _left_out_scores
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
-from bitfleet.protocol.classifier.sides import Sides, Standing
 
 pytestmark = pytest.mark.quick
 CLASSES, INPUTS = 4, 96

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from bitfleet.protocol.classifier.difference import Difference
+from bitfleet.protocol.classifier.gain import Difference
 
 PICTURES = 300
 

@@ -6,7 +6,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from bitfleet.protocol.classifier import feature_sums, flip_probe, flips
+from bitfleet.protocol.classifier import feature_sums, flips
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.flips import Turn
 from bitfleet.protocol.errors import RemoteProtocolError
@@ -14,7 +14,7 @@ from bitfleet.protocol.errors import RemoteProtocolError
 CODES_VNI = np.random.default_rng(0).integers(0, 256, (4, 60, 12), np.uint8)
 LABELS_N = np.arange(60) % 3
 FOLDS_N = np.arange(60) % 8
-CELLS = flip_probe.total(map(flip_probe.of_picture, CODES_VNI.swapaxes(0, 1), LABELS_N.tolist(), FOLDS_N.tolist()))
+CELLS = flips.add_cells(map(flips.cell_of_picture, CODES_VNI.swapaxes(0, 1), LABELS_N.tolist(), FOLDS_N.tolist()))
 
 
 def encoded(sums: FeatureSums, *more: bytes, **named) -> bytes:
@@ -22,7 +22,7 @@ def encoded(sums: FeatureSums, *more: bytes, **named) -> bytes:
 
 
 def with_probe(cells, *more: bytes) -> bytes:
-    return encoded(FeatureSums.of(CODES_VNI[0], LABELS_N, FOLDS_N), *more, probe=flip_probe.encode(cells))
+    return encoded(FeatureSums.of(CODES_VNI[0], LABELS_N, FOLDS_N), *more, probe=flips.encode_probe(cells))
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4])
@@ -54,24 +54,24 @@ def test_only_square_pictures_are_turned_across_their_diagonal() -> None:
 def test_a_probe_lies_between_the_sums_and_the_model_labelled_ones() -> None:
     """BF-251."""
     data = with_probe(CELLS, b"others")
-    assert flip_probe.encode(flip_probe.found_in(data)) == flip_probe.encode(CELLS)
+    assert flips.encode_probe(flips.probe_in(data)) == flips.encode_probe(CELLS)
     assert feature_sums.decode(data)[1].count == 60
     assert feature_sums.model_labelled_in(data) == b"others"
-    assert flip_probe.found_in(with_probe([])) == []
+    assert flips.probe_in(with_probe([])) == []
 
 
 def test_sums_without_copies_lie_before_the_probe() -> None:
     """BF-252."""
     plain = with_probe([])
     flipped = flips.sums_of(CODES_VNI, LABELS_N, FOLDS_N)
-    data = encoded(flipped, b"others", plain=plain, probe=flip_probe.encode(CELLS))
+    data = encoded(flipped, b"others", plain=plain, probe=flips.encode_probe(CELLS))
     assert feature_sums.plain_in(data) == plain
     assert encoded(feature_sums.decode(data)[1]) == encoded(flipped)
-    assert len(flip_probe.found_in(data)) == len(CELLS)
+    assert len(flips.probe_in(data)) == len(CELLS)
     assert feature_sums.plain_in(plain) == b""
 
 
 @pytest.mark.parametrize("change", [{"label": 3}, {"fold": 4}, {"fold": 0}, {"pictures": 99}, {"pictures": 1}])
 def test_an_impossible_probe_is_rejected(change) -> None:
     with pytest.raises(RemoteProtocolError, match="probe"):
-        flip_probe.found_in(with_probe([*CELLS[:-1], replace(CELLS[-1], **change)]))
+        flips.probe_in(with_probe([*CELLS[:-1], replace(CELLS[-1], **change)]))

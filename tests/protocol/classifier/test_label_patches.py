@@ -6,10 +6,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from bitfleet.protocol.classifier import feature_sums, flips, held_out, held_out_patch, low_rank, ridge, sums_patch
+from bitfleet.protocol.classifier import feature_sums, flips, held_out, held_out_patch, ridge, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
-from bitfleet.protocol.classifier.low_rank import MAX_RANK, MAX_VALUE
-from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.classifier.sums_patch import MAX_RANK, MAX_VALUE, SumsUpload
 from bitfleet.protocol.errors import Incomplete, Malformed
 
 INPUTS = 256
@@ -59,14 +58,14 @@ def test_several_patches_are_applied_at_once():
 def test_the_largest_rank_with_the_largest_values_is_exact_and_one_more_column_is_too_many():
     upper_II = np.triu(np.random.default_rng(0).choice([-MAX_VALUE, MAX_VALUE], (MAX_RANK + 1, MAX_RANK + 1)))
     matrix_II = upper_II + np.triu(upper_II, 1).T
-    assert low_rank.spanning_columns(matrix_II) is None
-    columns = low_rank.spanning_columns(matrix_II[1:, 1:])
-    np.testing.assert_array_equal(low_rank.rebuild([columns]), matrix_II[1:, 1:])
+    assert sums_patch.spanning_columns(matrix_II) is None
+    columns = sums_patch.spanning_columns(matrix_II[1:, 1:])
+    np.testing.assert_array_equal(sums_patch.rebuild_matrix([columns]), matrix_II[1:, 1:])
 
 
-@pytest.mark.parametrize("matrix", [[[0, 1], [1, 0]], [[MAX_VALUE + 1, 0], [0, 0]], [[low_rank.PRIME]]])
+@pytest.mark.parametrize("matrix", [[[0, 1], [1, 0]], [[MAX_VALUE + 1, 0], [0, 0]], [[sums_patch.PRIME]]])
 def test_a_change_that_columns_cannot_express_has_no_patch(matrix):
-    assert low_rank.spanning_columns(np.array(matrix)) is None
+    assert sums_patch.spanning_columns(np.array(matrix)) is None
 
 
 @pytest.mark.parametrize("values", [[], [0, 0], [1, 300, 70_000], [-1, 5], [1 << 56]])

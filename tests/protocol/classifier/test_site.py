@@ -5,7 +5,7 @@ import pytest
 
 from bitfleet.protocol.classifier import flips, ridge, site
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums, coarse
-from bitfleet.protocol.classifier.rows import Rows
+from bitfleet.protocol.classifier.ridge import Rows
 from bitfleet.protocol.classifier.site import Adapter
 
 FEATURES = 48

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from bitfleet.protocol.classifier import confidence, regions
-from bitfleet.protocol.classifier import unknown as unknown_module
 from bitfleet.protocol.classifier.confidence import Centres
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
 
@@ -39,7 +38,7 @@ def facts_of(*classes: np.ndarray, folds: int = FOLDS, noise_NI: np.ndarray = NO
 
 def unknown(facts: dict[str, str], number: int, **how: float) -> float:
     """The share of a subject's new pictures that are unknown."""
-    return unknown_module.parse(facts).strangers(subject(number, 200, seed=1, **how)).mean()
+    return confidence.parse_unknown_rule(facts).strangers(subject(number, 200, seed=1, **how)).mean()
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +60,7 @@ def test_a_large_still_scene_does_not_make_small_classes_of_one_day_unknown():
         return (subject(number, count, varies=0) + rng.normal(0, 16, (count, INPUTS))).clip(0, 255).astype(np.uint8)
 
     sums = FeatureSums.of(np.vstack([subject(0, 300, varies=0.1), varied(1, 8), varied(2, 8)]), labels_N, folds_N)
-    rule = unknown_module.parse(confidence.decode(confidence.encode(sums, 0, noise_NI=NOISE_NI)))
+    rule = confidence.parse_unknown_rule(confidence.decode(confidence.encode(sums, 0, noise_NI=NOISE_NI)))
     assert rule.strangers(np.vstack([varied(1, 100), varied(2, 100)])).mean() <= 0.05
     assert rule.strangers(subject(99, 20, seed=1, varies=0.1)).all()
 
@@ -69,13 +68,13 @@ def test_a_large_still_scene_does_not_make_small_classes_of_one_day_unknown():
 def test_a_file_of_an_earlier_release_keeps_its_rule_and_new_ones_have_it_too(facts):
     before = Centres.of(sums_of(subject(0, 40), subject(1, 40)), 0, NOISE_NI[:2]).facts()
     assert before.items() <= facts.items()
-    assert isinstance(unknown_module.parse(before), Centres)
-    assert unknown_module.for_site(before, subject(2, 30)) == {}
+    assert isinstance(confidence.parse_unknown_rule(before), Centres)
+    assert confidence.regions_for_site(before, subject(2, 30)) == {}
 
 
 def test_the_directions_are_those_of_a_singular_value_decomposition():
     codes_NI = subject(0, 400)
-    (region,) = unknown_module.regions_in(facts_of(codes_NI))
+    (region,) = confidence.regions_in(facts_of(codes_NI))
     v_NI = region.weights_I * (codes_NI - codes_NI.mean(axis=0))
     left_out = np.linalg.svd(v_NI, compute_uv=False)[regions.DIRECTIONS :]
     assert region.residuals(codes_NI).sum() == pytest.approx((left_out**2).sum(), rel=0.1)
@@ -84,7 +83,7 @@ def test_the_directions_are_those_of_a_singular_value_decomposition():
 @pytest.mark.parametrize("days", [0, 5, 20])
 def test_the_limit_follows_the_residual_of_other_days(days):
     codes_NI = subject(0, 160, days=days)
-    (region,) = unknown_module.regions_in(facts_of(codes_NI, noise_NI=codes_NI[:4]))
+    (region,) = confidence.regions_in(facts_of(codes_NI, noise_NI=codes_NI[:4]))
     on_other_days = region.residuals(subject(0, 400, seed=1, days=days)).mean()
     assert region.limit / regions.TIMES_USUAL == pytest.approx(on_other_days, rel=0.25)
 
@@ -93,7 +92,7 @@ def test_the_limit_follows_the_residual_of_other_days(days):
 def test_hardly_more_pictures_than_directions_are_enough(folds):
     few = facts_of(subject(0, 11), subject(1, 11), folds=folds)
     assert max(unknown(few, 0), unknown(few, 1)) < 0.02
-    assert unknown_module.parse(facts_of(subject(0, 5), subject(1, 5))) is None
+    assert confidence.parse_unknown_rule(facts_of(subject(0, 5), subject(1, 5))) is None
 
 
 @pytest.mark.parametrize("varies", [0, 0.05])
@@ -101,7 +100,7 @@ def test_a_still_scene_may_change_a_little_and_a_few_pictures_of_its_night_make_
     by_day = facts_of(subject(0, 60, varies=varies))
     assert (unknown(by_day, 0, varies=0.3), unknown(by_day, 2, varies=0.3)) == (0, 1)
     own_NI = np.concatenate([subject(0, 60, varies=varies), subject(2, 3, varies=0.3)])
-    with_night = by_day | unknown_module.for_site(by_day, own_NI)
+    with_night = by_day | confidence.regions_for_site(by_day, own_NI)
     assert [unknown(with_night, number, varies=0.3) for number in (0, 2, 3)] == [0, 0, 1]
 
 
@@ -114,7 +113,7 @@ def test_dinov2_gives_a_still_scene_more_room():
     sums = sums_of(subject(0, 60, varies=0.05))
     specs = ("resnet18-layout:width=1", "dinov2:width=1")
     encoded = (confidence.encode(sums, 0, None, NOISE_NI, spec) for spec in specs)
-    usual, wider = (unknown_module.regions_in(confidence.decode(each))[0].limit for each in encoded)
+    usual, wider = (confidence.regions_in(confidence.decode(each))[0].limit for each in encoded)
     assert wider > 1.3 * usual
 
 
@@ -133,9 +132,9 @@ def test_noise_is_unknown_even_if_it_is_as_close_as_some_of_the_pictures():
     offset_I = np.random.default_rng(0).choice([-6, 6], INPUTS)
     noise_NI = (subject(0, 50, seed=2, varies=0.3) + offset_I).astype(np.uint8)
     near = facts_of(codes_NI, noise_NI=noise_NI[:4])
-    assert unknown_module.parse(near).strangers(noise_NI[4:]).all()
+    assert confidence.parse_unknown_rule(near).strangers(noise_NI[4:]).all()
     assert unknown(near, 0) == 0
-    assert not unknown_module.parse(facts_of(codes_NI, noise_NI=codes_NI[:4])).strangers(noise_NI).any()
+    assert not confidence.parse_unknown_rule(facts_of(codes_NI, noise_NI=codes_NI[:4])).strangers(noise_NI).any()
 
 
 def test_a_class_that_looks_like_noise_stays_known():
@@ -144,7 +143,7 @@ def test_a_class_that_looks_like_noise_stays_known():
 
 
 @pytest.mark.parametrize(
-    "entries_for", [unknown_module.for_site, lambda facts, x: unknown_module.for_sums(facts, sums_of(x))]
+    "entries_for", [confidence.regions_for_site, lambda facts, x: confidence.regions_for_sums(facts, sums_of(x))]
 )
 def test_a_site_gets_a_region_only_if_it_needs_one(facts, entries_for):
     assert entries_for(facts, subject(1, 30, seed=2)) == {}
@@ -157,9 +156,9 @@ def test_a_site_gets_a_region_only_if_it_needs_one(facts, entries_for):
     [{"centre": "?"}, {"centre": ""}, {"weights": "AAAA"}, {"directions": "AAAA"}, {"factors": [1]}, {"limit": None}],
 )
 def test_a_damaged_region_leaves_the_centres(facts, change):
-    (record,) = json.loads(facts[regions.KEY])
+    (record,) = json.loads(facts[regions.REGIONS_KEY])
     for text in (json.dumps([record | change]), "{", "7", "[7]"):
-        assert isinstance(unknown_module.parse(facts | {regions.KEY: text}), Centres)
+        assert isinstance(confidence.parse_unknown_rule(facts | {regions.REGIONS_KEY: text}), Centres)
 
 
 def test_after_fine_tuning_later_pictures_have_room_beside_the_main_directions():
@@ -173,7 +172,7 @@ def test_after_fine_tuning_later_pictures_have_room_beside_the_main_directions()
     assert unknown(usual, 0, days=8) > 0.5
     assert unknown(wider, 0, days=8) < 0.03
     assert unknown(wider, 2) == 1
-    assert unknown_module.parse(wider).strangers(noise_NI).all()
+    assert confidence.parse_unknown_rule(wider).strangers(noise_NI).all()
 
 
 @pytest.mark.parametrize(("pictures", "is_wider"), [(160, True), (32, False)])

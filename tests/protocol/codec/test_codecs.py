@@ -16,9 +16,8 @@ from bitfleet.protocol.codec.range_coder import RangeCoder
 from bitfleet.protocol.codec.rotation import BLOCK, blocks, matrix, padded_size, rotated, signs, stream, unrotated
 from bitfleet.protocol.codec.sign import Sign, StochasticSign
 from bitfleet.protocol.codec.sparse import Clusters, Sparse, largest
-from bitfleet.protocol.codec.step import Step
 from bitfleet.protocol.codec.together import Floats, GroupCodec, Halves, Ranges
-from bitfleet.protocol.codec.uniform import Uniform
+from bitfleet.protocol.codec.uniform import Step, Uniform
 from bitfleet.protocol.errors import Incomplete, Malformed
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.wire.reader import Reader

@@ -7,12 +7,17 @@ from support.contracts.coder_contract import AWKWARD, CoderContract, ratio, zipf
 from bitfleet.protocol.codec.bitpack import Bitpack
 from bitfleet.protocol.codec.golomb import Golomb
 from bitfleet.protocol.codec.huffman import Huffman
-from bitfleet.protocol.codec.range_coder import ContextCoder, RangeCoder
-from bitfleet.protocol.codec.range_queue import LibraryDecoder, LibraryEncoder, PlainDecoder, PlainEncoder
-from bitfleet.protocol.codec.varint import read_varint, varint
+from bitfleet.protocol.codec.range_coder import (
+    ContextCoder,
+    LibraryDecoder,
+    LibraryEncoder,
+    PlainDecoder,
+    PlainEncoder,
+    RangeCoder,
+)
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import UInt8
-from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.reader import Reader, read_varint, varint
 
 
 def sparse(count: int, share: float, symbols: int) -> UInt8:

@@ -16,14 +16,19 @@ from bitfleet.protocol.codec.bitpack import packed_bytes
 from bitfleet.protocol.codec.golomb import Golomb
 from bitfleet.protocol.codec.huffman import Huffman
 from bitfleet.protocol.codec.payload import VOTED, Content, Header, decode, encode, read_header
-from bitfleet.protocol.codec.range_coder import ContextCoder, RangeCoder
-from bitfleet.protocol.codec.range_queue import LibraryDecoder, LibraryEncoder, PlainDecoder, PlainEncoder
+from bitfleet.protocol.codec.range_coder import (
+    ContextCoder,
+    LibraryDecoder,
+    LibraryEncoder,
+    PlainDecoder,
+    PlainEncoder,
+    RangeCoder,
+)
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.codec.together import Floats, GroupCodec, Halves, Ranges, Sizes
-from bitfleet.protocol.codec.varint import varint
 from bitfleet.protocol.model.precision import Float32, Precision
 from bitfleet.protocol.networks import cnn4, resnet18
-from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.reader import Reader, varint
 from bitfleet.protocol.wire.schema import to_map
 
 N = 1 << 15

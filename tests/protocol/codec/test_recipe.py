@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE, STAGES, Recipe
 from bitfleet.protocol.codec.sign import Sign
 from bitfleet.protocol.codec.sparse import Clusters, Sparse
-from bitfleet.protocol.codec.step import Step
 from bitfleet.protocol.codec.together import Floats, Halves, Ranges
+from bitfleet.protocol.codec.uniform import Step
 from bitfleet.protocol.errors import Unsupported
 
 

@@ -4,9 +4,8 @@ import numpy as np
 import pytest
 
 from bitfleet.protocol.codec.base import RunCodec
-from bitfleet.protocol.codec.coded import Coded
+from bitfleet.protocol.codec.coded import Coded, RunLayout, SignRun
 from bitfleet.protocol.codec.eden import Eden
-from bitfleet.protocol.codec.run import RunLayout, SignRun
 from bitfleet.protocol.codec.sign import Sign, StochasticSign
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.wire.reader import Reader

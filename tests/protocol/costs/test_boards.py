@@ -4,9 +4,7 @@ import pytest
 
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import OTHER_ARM, board_of, idle_watts
-from bitfleet.protocol.costs.ranges import predicted_range_ms
-from bitfleet.protocol.costs.speed import predicted_ms
-from bitfleet.protocol.costs.training_time import pytorch_inferences
+from bitfleet.protocol.costs.cost_model import predicted_ms, predicted_range_ms, pytorch_inferences
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.model.rungs import parse_rung
 

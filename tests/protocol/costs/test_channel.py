@@ -4,7 +4,7 @@ from math import log2, log10
 
 import pytest
 
-from bitfleet.protocol.costs.channel import Channel
+from bitfleet.protocol.costs.traffic import Channel
 
 
 def test_an_upload_by_hand():

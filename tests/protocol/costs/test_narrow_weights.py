@@ -4,7 +4,7 @@ import pytest
 
 from bitfleet.edge.measure.board_check.synthetic import NETWORK
 from bitfleet.protocol import networks
-from bitfleet.protocol.costs.speed import relative_time
+from bitfleet.protocol.costs.cost_model import relative_time
 from bitfleet.protocol.model.rungs import parse_rung
 
 

@@ -9,8 +9,8 @@ import pytest
 from bitfleet.edge.measure.board_check.synthetic import NETWORK
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.budget import HOUR_S
+from bitfleet.protocol.costs.cost_model import relative_time
 from bitfleet.protocol.costs.picture_price import LASTS_S, BookedPrice
-from bitfleet.protocol.costs.speed import relative_time
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.stored import from_stored
 from bitfleet.protocol.wire.messages import Cost, EnergySource, FrameCost

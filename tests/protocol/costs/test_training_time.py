@@ -4,8 +4,8 @@ import pytest
 from evidence import read
 
 from bitfleet.protocol import networks
+from bitfleet.protocol.costs.cost_model import inferences_per_sample, training_work
 from bitfleet.protocol.costs.training_memory import peak_bytes
-from bitfleet.protocol.costs.training_time import inferences_per_sample, training_work
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.provisioning.source import ROOT

@@ -6,9 +6,9 @@ from hashlib import sha256
 
 import pytest
 
-from bitfleet.protocol.codec.varint import varint
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model import patch
+from bitfleet.protocol.wire.reader import varint
 
 pytestmark = pytest.mark.quick
 BASE = random.Random(0).randbytes(300_000)

@@ -6,9 +6,16 @@ import pytest
 from bitfleet.protocol.classifier.feature_sums import FOLDS
 from bitfleet.protocol.classifier.held_out import HeldOut, Score, decode_score, encode_score
 from bitfleet.protocol.errors import RemoteProtocolError, Unsupported
-from bitfleet.protocol.model.pooling import cells
-from bitfleet.protocol.model.rung_names import parse_typed, stored_name, typed_precision, with_pixels
-from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.model.feature_layers import cells
+from bitfleet.protocol.model.rungs import (
+    network_of,
+    parse_rung,
+    parse_typed,
+    precision_of,
+    stored_name,
+    typed_precision,
+    with_pixels,
+)
 from bitfleet.protocol.networks import resnet18_layout
 
 

@@ -10,8 +10,17 @@ from support.fleets import masked_devices
 from support.fleets.masked_devices import LANE_BITS, ROUND_ID, TERMS, key_of, seeds_of
 
 from bitfleet.protocol.errors import Forged, RemoteProtocolError
-from bitfleet.protocol.privacy.device_set import DeviceSet, Member, SetRefused, open_seeds
-from bitfleet.protocol.privacy.sealing import HelperKey, Origin, check_helper, introduce, sign_boxes
+from bitfleet.protocol.privacy.sealing import (
+    DeviceSet,
+    HelperKey,
+    Member,
+    Origin,
+    SetRefused,
+    check_helper,
+    introduce,
+    open_seeds,
+    sign_boxes,
+)
 
 KEYS = tuple(HelperKey(sha256(name).digest()) for name in (b"hall", b"library"))
 HELPERS = tuple(key.public for key in KEYS)

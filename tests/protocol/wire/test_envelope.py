@@ -17,9 +17,8 @@ from bitfleet.protocol.errors import (
     Replayed,
     Unsupported,
 )
-from bitfleet.protocol.wire.envelope import Envelope, Stamp, open_envelope, seal
+from bitfleet.protocol.wire.envelope import NOTHING_SEEN, Envelope, Stamp, admit, open_envelope, seal
 from bitfleet.protocol.wire.messages import Decline, DeclineReason, Message, State, Status
-from bitfleet.protocol.wire.replay import NOTHING_SEEN, admit
 from bitfleet.protocol.wire.signing import SigningKey
 
 pytestmark = pytest.mark.quick

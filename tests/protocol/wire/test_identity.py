@@ -3,7 +3,7 @@
 import pytest
 
 from bitfleet.protocol.errors import LocalProtocolError
-from bitfleet.protocol.wire.identity import Identity, read_roster
+from bitfleet.protocol.wire.membership import Identity, read_roster
 from bitfleet.protocol.wire.signing import SigningKey
 
 KEYS = {name: SigningKey(bytes([number] * 32)).public.raw for number, name in enumerate(("a", "pi-hall"))}

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from bitfleet.protocol.wire.rights import ANY, DEVICE_RIGHTS, ID, Act
+from bitfleet.protocol.wire.topics import ANY, DEVICE_RIGHTS, ID, Act
 
 SPEC = Path(__file__).parents[3] / "protocol" / "SPEC.md"
 

@@ -41,9 +41,9 @@ from bitfleet.learning import birth_of, task_costs
 from bitfleet.learning import search as search_module
 from bitfleet.learning.fleets import fleet_settings
 from bitfleet.model import Model
-from bitfleet.protocol.classifier.learned import LearnedFrom
 from bitfleet.protocol.classifier.linear import LinearClassifier
-from bitfleet.protocol.classifier.noise import noise_pictures
+from bitfleet.protocol.classifier.metadata import LearnedFrom
+from bitfleet.protocol.classifier.regions import noise_pictures
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of
 from bitfleet.simulation.local.in_process import Aggregator
 from bitfleet.simulation.local.lone_device import LoneDevice

@@ -5,10 +5,9 @@ from hashlib import sha256
 
 from support.fleets.fleet import Fleet, ScriptedDevice
 
-from bitfleet.protocol.privacy import masked_sums
-from bitfleet.protocol.privacy.device_set import DeviceSet, open_seeds
+from bitfleet.protocol.privacy import masked_payloads
 from bitfleet.protocol.privacy.masks import sum_of_masks
-from bitfleet.protocol.privacy.sealing import HelperKey, introduce
+from bitfleet.protocol.privacy.sealing import DeviceSet, HelperKey, introduce, open_seeds
 from bitfleet.protocol.wire.chunks import chunk_count
 from bitfleet.protocol.wire.messages import EnergySource, Manifest, MaskRequest, Outcome
 from bitfleet.simulation.local.stand_in import BIRTH
@@ -25,7 +24,7 @@ def with_helpers(fleet: Fleet, *names: str, least: int = 3) -> list[ScriptedDevi
         told = introduce(helper.key, "test", helper.name, helper_key(helper.name).public)
         helper.birth |= {
             "trains": False,
-            "codecs": (*BIRTH.codecs, masked_sums.CAPABILITY),
+            "codecs": (*BIRTH.codecs, masked_payloads.MASKED_SUMS),
             "helper_key": told.seeds_key,
             "helper_signature": told.signature,
             "helper_least": least,

@@ -5,8 +5,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-from bitfleet.protocol.privacy.device_set import DeviceSet, Member
-from bitfleet.protocol.privacy.sealing import Origin, seal_seed, sign_boxes
+from bitfleet.protocol.privacy.sealing import DeviceSet, Member, Origin, seal_seed, sign_boxes
 from bitfleet.protocol.wire.signing import SigningKey
 
 ROUND_ID = bytes(range(16))

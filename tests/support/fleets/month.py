@@ -15,7 +15,7 @@ from bitfleet.aggregator.api import device_changes
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.costs.budget import Budget
-from bitfleet.protocol.costs.training_time import inferences_per_sample
+from bitfleet.protocol.costs.cost_model import inferences_per_sample
 from bitfleet.protocol.wire.messages import Offer, Telemetry
 from bitfleet.protocol.wire.spending import NOTHING, Spending, Use
 

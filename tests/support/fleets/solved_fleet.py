@@ -15,7 +15,7 @@ from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.protocol.classifier import feature_sums, held_out
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
-from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy import masked_payloads
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.simulation.local.stand_in import BIRTH
 
@@ -76,7 +76,7 @@ def has(
 
     device.add_up = add_up
     device.birth |= {
-        "codecs": codecs or (*BIRTH.codecs, feature_sums.CAPABILITY, masked_sums.CAPABILITY),
+        "codecs": codecs or (*BIRTH.codecs, feature_sums.CAPABILITY, masked_payloads.MASKED_SUMS),
         "classes": tuple(sorted({called.get(name, name) for name in pictures})),
         "class_source": "folders",
         "source": source,

@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 from bitfleet import edge
-from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.common.memory import usable_memory_bytes
 
 UNIT = Path(edge.__file__).parent / "system/units/bitfleet-edge.service"
 ZERO_2_W_BYTES = 416 << 20

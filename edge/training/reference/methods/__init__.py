@@ -13,8 +13,7 @@ from bitfleet.edge.training.reference.methods.algorithms import (
 )
 from bitfleet.edge.training.reference.model import Model
 from bitfleet.protocol.costs.training_memory import trained_owners
-from bitfleet.protocol.model.method import Method
-from bitfleet.protocol.model.trained_weights import is_trained
+from bitfleet.protocol.model.method import Method, is_trained
 
 __all__ = ["TrainingMethod", "method_for"]
 

@@ -13,8 +13,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final, Self
 
-from bitfleet.common.files.settings_files import read_settings_bytes
-from bitfleet.common.text_files import MAX_SETTINGS_BYTES, find_excess
+from bitfleet.common.text_files import MAX_SETTINGS_BYTES, find_excess, read_settings_bytes
 from bitfleet.common.urls import without_secrets
 from bitfleet.protocol.errors import NeedsPerson
 from bitfleet.protocol.stored import from_stored

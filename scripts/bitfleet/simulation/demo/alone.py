@@ -14,7 +14,7 @@ from bitfleet.export.blas import one_thread
 from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.linear import LinearClassifier
-from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import UInt8
 from bitfleet.simulation.local.photo_fleet import Photographs
 

@@ -17,7 +17,7 @@ from bitfleet.common.files.cache import is_cache_off
 from bitfleet.common.number_formats import plural, size
 from bitfleet.edge.system.cores import usable_cores
 from bitfleet.edge.training.process import _NORMAL_PRIORITY
-from bitfleet.protocol.costs.inference import Source, daily_j
+from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.simulation.demo.launch import Step, say
 from bitfleet.simulation.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
 from bitfleet.simulation.local.processes import NOTHING, Child

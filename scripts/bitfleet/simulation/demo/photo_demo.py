@@ -19,8 +19,7 @@ from bitfleet.edge.measure.disturbance import present_disturbance
 from bitfleet.errors import Error
 from bitfleet.model import Model, load
 from bitfleet.protocol.classifier.class_names import same_names
-from bitfleet.protocol.model.rung_names import RungNamer
-from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.model.rungs import RungNamer, parse_rung
 from bitfleet.simulation.demo import results
 from bitfleet.simulation.demo.alone import accuracy_alone
 from bitfleet.simulation.demo.dealing import Dealt, count

@@ -36,7 +36,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.networks import resnet18
-from bitfleet.protocol.networks.builder import CLASSIFIER
+from bitfleet.protocol.networks.spec import CLASSIFIER
 from bitfleet.simulation.local.processes import AggregatorApi, Child
 
 NETWORK = resnet18(width=0.0625, stem="3x3", input_shape=(3, 8, 8), classes=5)

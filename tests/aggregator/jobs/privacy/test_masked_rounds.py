@@ -20,9 +20,9 @@ from bitfleet.protocol.codec.payload import decode
 from bitfleet.protocol.model.architecture import Norm
 from bitfleet.protocol.model.precision import parse_several
 from bitfleet.protocol.networks import cnn4
-from bitfleet.protocol.privacy.device_set import SetRefused
 from bitfleet.protocol.privacy.masks import SEED_BYTES
-from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.privacy.sealing import SetRefused
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import Decline, DeclineReason, MaskRequest, Outcome, Status
 
 NETWORK = cnn4(width=0.125, input_shape=(1, 8, 8), classes=3, norm=Norm.GROUP)

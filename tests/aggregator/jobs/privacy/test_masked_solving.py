@@ -16,7 +16,7 @@ from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, Update
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.model import rungs
-from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy import masked_payloads
 from bitfleet.protocol.wire.messages import MaskRequest, ModelOffer, Offer, Status
 
 HELPERS = ("hall", "library")
@@ -252,7 +252,7 @@ def test_masks_can_be_turned_on_and_off(fleet: Fleet) -> None:
     fleet.clock.pass_(wanted_sums.PACE_S + 1)
     fleet.run()
     files = [fleet.shared.blobs.get(digest)[:4] for digest in fleet.shared.blobs.sizes()]
-    assert not {feature_sums.MAGIC, masked_sums.MAGIC} & set(files)
+    assert not {feature_sums.MAGIC, masked_payloads.SUMS_MAGIC} & set(files)
 
 
 @pytest.mark.scenario

@@ -27,7 +27,7 @@ from bitfleet.aggregator.scheduler.ladder.requests import request_rung
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.common.progress import ignore
 from bitfleet.protocol.classifier import feature_sums
-from bitfleet.protocol.classifier.unknown import file_without_centres
+from bitfleet.protocol.classifier.confidence import file_without_centres
 from bitfleet.protocol.wire.messages import Answers, Backend, Cost, EnergySource, Offer, Telemetry
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}

@@ -14,7 +14,7 @@ from bitfleet.edge.measure.board_check.synthetic import NETWORK
 from bitfleet.export.passes import to_onnx
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES
-from bitfleet.protocol.costs.speed import predicted_ms
+from bitfleet.protocol.costs.cost_model import predicted_ms
 from bitfleet.protocol.model.rungs import parse_rung
 
 DEFAULT = networks.parse(NETWORK)

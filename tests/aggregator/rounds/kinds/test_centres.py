@@ -19,9 +19,8 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode
 from bitfleet.protocol.model.base_model import apply_step, cheapest
 from bitfleet.protocol.model.initial import initial_tensors
-from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.method import CENTRES_CAPABILITY, Method, centres_of
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.protocol.model.trained_weights import CAPABILITY, centres_of
 from bitfleet.protocol.model.weights import coded_weight
 from bitfleet.protocol.wire.messages import Offer
 
@@ -34,7 +33,7 @@ CENTRES = {"method": "oqfl+centres", "downlink": "delta:eden:2"}
 def join_current(ladder: Ladder, name: str, **birth) -> None:
     """Add a device whose agent supports centres."""
     device = ladder.join(name, **birth)
-    device.say_birth(codecs=(*device.birth["codecs"], CAPABILITY))
+    device.say_birth(codecs=(*device.birth["codecs"], CENTRES_CAPABILITY))
 
 
 def fleet_of(open_fleet: Opener, current: str, older: str = "", **job) -> Ladder:
@@ -194,7 +193,7 @@ def test_an_upgrade_takes_effect_with_the_next_run(open_fleet: Opener) -> None:
     ladder.right = {"W8A8": (60, 90, 95)}
     ladder.until_training()
     device = ladder.fleet.devices["a"]
-    device.say_birth(codecs=(*device.birth["codecs"], CAPABILITY))
+    device.say_birth(codecs=(*device.birth["codecs"], CENTRES_CAPABILITY))
     ladder.rest()
     assert trained_centres(ladder, "a")[:8] == 4 * [False] + 4 * [True]
     assert max(row.trained for row in ladder.fleet.rows(Model) if row.released) >= 8

@@ -29,7 +29,7 @@ from bitfleet.edge.inference.classifier.feature_cache import cache_in
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.training.augmentation import flipped
 from bitfleet.learning import birth_of
-from bitfleet.protocol.classifier import feature_sums, flip_probe, flips
+from bitfleet.protocol.classifier import feature_sums, flips
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.flips import Turn
 from bitfleet.protocol.errors import Malformed
@@ -367,7 +367,7 @@ def test_devices_report_what_flips_gain_on_validation_pictures(start, sides) -> 
     fleet.label("a", sides)
     fleet.rest()
     digest = fleet.read(lambda session: session.scalar(select(DeviceSums.digest)))
-    cells = flip_probe.found_in(fleet.aggregator.blobs.get(digest))
+    cells = flips.probe_in(fleet.aggregator.blobs.get(digest))
     assert rule.helpful(cells, Turn.HORIZONTAL) == Turn.NONE
 
 

@@ -9,7 +9,7 @@ from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 
 from bitfleet.aggregator.rounds.kinds import solve
 from bitfleet.aggregator.storage.tables import DeviceSums
-from bitfleet.protocol.classifier.sides import Sides
+from bitfleet.protocol.classifier.conflicts import Sides
 
 pytestmark = pytest.mark.quick
 SHUFFLED = {"ant": "bee", "bee": "cat", "cat": "ant"}

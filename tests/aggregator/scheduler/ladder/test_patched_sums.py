@@ -17,7 +17,7 @@ from bitfleet.edge.inference.classifier import sent_sums
 from bitfleet.edge.inference.classifier.sent_sums import encode_upload
 from bitfleet.protocol.classifier import feature_sums, flips, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FOLDS, header_of
-from bitfleet.protocol.classifier.sums_upload import SumsUpload, is_patch
+from bitfleet.protocol.classifier.sums_patch import SumsUpload, is_patch
 from bitfleet.protocol.wire.messages import Offer, Receipt, StoredSums
 
 pytestmark = pytest.mark.scenario

@@ -24,7 +24,7 @@ from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.learning import birth_of
 from bitfleet.protocol.classifier import feature_sums, model_labelled, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
-from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.classifier.sums_patch import SumsUpload
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.wire.messages import Teacher
 from bitfleet.simulation.local.in_process import Aggregator

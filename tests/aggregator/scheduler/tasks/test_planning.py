@@ -19,7 +19,7 @@ from bitfleet.protocol.codec.payload import decode
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import parse
-from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.membership import join_bytes
 from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer
 
 

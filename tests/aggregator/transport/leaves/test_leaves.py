@@ -48,8 +48,8 @@ from bitfleet.aggregator.transport.leaves.peers import NoLeaf
 from bitfleet.aggregator.transport.leaves.registry import SumRejected
 from bitfleet.aggregator.transport.mqtt.presence import GRACE_S
 from bitfleet.protocol.classifier import feature_sums
-from bitfleet.protocol.model import trained_weights
-from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.model import method
+from bitfleet.protocol.wire.membership import join_bytes
 from bitfleet.protocol.wire.messages import ModelOffer, Status
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.tasks import ENDS_EARLY
@@ -197,7 +197,7 @@ def test_leaves_train_only_centres_if_all_their_devices_can(tree, current):
     for name, fleet in {"a": north, "b": east}.items():
         device = ladders[fleet].join(name)
         if name in current:
-            device.say_birth(codecs=(*device.birth["codecs"], trained_weights.CAPABILITY))
+            device.say_birth(codecs=(*device.birth["codecs"], method.CENTRES_CAPABILITY))
     grown.until(lambda: any(row.trained for row in root.rows(Model)))
     methods = {offer.method for ladder in ladders.values() for offer in ladder.trainings()}
     assert methods == {"oqfl+stored+tune+centres" if current == "ab" else "oqfl+stored+tune"}

@@ -24,8 +24,7 @@ from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.transport.keyring import Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, NoBroker, protocol_level
 from bitfleet.aggregator.transport.mqtt.configurations import KINDS
-from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
-from bitfleet.protocol.wire.topics import Topics
+from bitfleet.protocol.wire.topics import DEVICE_RIGHTS, Act, Topics
 
 TOPICS = Topics("test")
 ROOT = TOPICS.root

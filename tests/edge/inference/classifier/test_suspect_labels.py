@@ -5,7 +5,7 @@ import numpy as np
 from bitfleet.edge.inference.classifier.feature_cache import Features
 from bitfleet.edge.inference.classifier.suspect_labels import find_suspects, left_out_scores
 from bitfleet.protocol.classifier import ridge
-from bitfleet.protocol.classifier.few_pictures import are_too_few
+from bitfleet.protocol.classifier.accuracy import are_too_few
 
 
 def features_showing(scenes_N: np.ndarray, labels_N: np.ndarray) -> Features:

@@ -1,5 +1,6 @@
-"""The memory available to this process, which a container or systemd service may limit."""
+"""The memory available to this process, which a container or systemd service may limit, and how it is given back."""
 
+import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -44,3 +45,32 @@ def control_groups(controller: str, root: Path) -> Iterator[Path]:
                 yield root / "sys/fs/cgroup" / each
             elif controller in controllers.split(","):
                 yield root / "sys/fs/cgroup" / controller / each
+
+
+# --- The C library's heap, which keeps the memory of large arrays after they are freed ---
+
+_M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
+_LARGE_BYTES: Final = 1 << 20
+
+
+def keep_heap_small() -> None:
+    """Give large blocks their own mappings, which go back to the system when freed, and let threads share one heap.
+
+    This costs page faults. It does nothing without glibc's mallopt(3), or if glibc's own tunable is set.
+    """
+    if "glibc.malloc.mmap_threshold" in os.environ.get("GLIBC_TUNABLES", ""):
+        return
+    if (option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        option(_M_MMAP_THRESHOLD, _LARGE_BYTES)
+        option(_M_ARENA_MAX, 1)
+
+
+def release_memory() -> None:
+    """Return freed memory to the system: the C library keeps 90 MB after a model of 6-bit weights was unpacked.
+
+    Only glibc has malloc_trim(3).
+    """
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if trim is not None:
+        trim(0)
