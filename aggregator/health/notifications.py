@@ -20,7 +20,7 @@ from bitfleet.aggregator import health
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.health import Kind, Problem, Severity
 from bitfleet.aggregator.health.recipients import TIMEOUT_S, Notification, NotificationError, Recipient, recipients_of
-from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.databases.base import StoreError
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.number_formats import span
 from bitfleet.common.threads import running_thread

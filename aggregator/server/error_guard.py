@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable
 
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.storage.databases import DatabaseTaken, is_disk_full
+from bitfleet.aggregator.storage.databases.base import DatabaseTaken, is_disk_full
 from bitfleet.aggregator.transport.mqtt.presence import FleetNameTaken
 
 log = logging.getLogger("bitfleet.aggregator")

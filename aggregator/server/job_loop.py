@@ -18,7 +18,7 @@ from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.server.error_guard import ErrorGuard
 from bitfleet.aggregator.server.publisher import Publisher
 from bitfleet.aggregator.server.stepping import step
-from bitfleet.aggregator.storage.databases import is_disk_full
+from bitfleet.aggregator.storage.databases.base import is_disk_full
 from bitfleet.aggregator.storage.table_access import TableAccess
 from bitfleet.export.errors import ExportError
 

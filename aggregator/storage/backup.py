@@ -34,7 +34,7 @@ from bitfleet.aggregator.storage.backup_contents import (
     reject_broken_link,
 )
 from bitfleet.aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
-from bitfleet.aggregator.storage.databases import StoreError, is_disk_full
+from bitfleet.aggregator.storage.databases.base import StoreError, is_disk_full
 from bitfleet.aggregator.storage.identity import FLEET_ID, assign_id
 from bitfleet.aggregator.storage.secret_files import SERVER_KEY
 from bitfleet.aggregator.storage.store import Store, StoreReader

@@ -18,7 +18,9 @@ from sqlalchemy.orm import LoaderCriteriaOption, ORMExecuteState, Session, sessi
 
 from bitfleet.aggregator.errors import storage_failure
 from bitfleet.aggregator.storage import history
-from bitfleet.aggregator.storage.databases import StoreError, open_database
+from bitfleet.aggregator.storage.databases.base import Database, StoreError
+from bitfleet.aggregator.storage.databases.postgres import Postgres
+from bitfleet.aggregator.storage.databases.sqlite import SqliteFile
 from bitfleet.aggregator.storage.tables import BOOT, SCHEMA, UPGRADED, Base, Device, InJob, KeyValue, Model, NamedInJob
 
 T = TypeVar("T")
@@ -139,6 +141,11 @@ def _set_job(session: Session, row: object) -> None:
     job: str | None = session.info.get("job")
     if job and isinstance(row, InJob) and not row.job:
         row.job = job
+
+
+def open_database(where: Path | str, *, writes: bool) -> Database:
+    """Open a SQLite path or a PostgreSQL URL; raise StoreError if the database is missing or unusable."""
+    return SqliteFile(where, writes=writes) if isinstance(where, Path) else Postgres(where, writes=writes)
 
 
 class StoreReader:

@@ -35,7 +35,7 @@ from bitfleet.aggregator.server.publisher import SEND_BATCH, Publisher
 from bitfleet.aggregator.server.stepping import step
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.blobs import Blobs
-from bitfleet.aggregator.storage.databases import is_disk_full
+from bitfleet.aggregator.storage.databases.base import is_disk_full
 from bitfleet.aggregator.storage.tables import MAIN, Device, Outgoing, RefusalCount, Round, Trial
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.transport.mqtt.connection import Connection, Link, Received, Sent

@@ -30,7 +30,7 @@ from bitfleet.aggregator.models.initial_model import JobMismatch
 from bitfleet.aggregator.server import job_loop
 from bitfleet.aggregator.server.service import Service, _free_ports, load_hold_out, next_boot, open_service
 from bitfleet.aggregator.storage import state_dir
-from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.databases.base import StoreError
 from bitfleet.aggregator.storage.secret_files import admin_token
 from bitfleet.aggregator.storage.state_dir import StateDirError, locked
 from bitfleet.aggregator.storage.store import Store

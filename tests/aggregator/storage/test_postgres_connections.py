@@ -27,7 +27,7 @@ from bitfleet.aggregator import ports
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
 from bitfleet.aggregator.server.service import next_boot
-from bitfleet.aggregator.storage.databases import DatabaseTaken, StoreError
+from bitfleet.aggregator.storage.databases.base import DatabaseTaken, StoreError
 from bitfleet.aggregator.storage.databases.postgres import ONE_WRITER, Postgres
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import KeyValue
