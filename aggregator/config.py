@@ -40,10 +40,10 @@ from bitfleet.aggregator.jobs.stored_jobs import StoredJob, stored_jobs
 from bitfleet.aggregator.models import initial_model
 from bitfleet.aggregator.models.initial_model import is_other_network
 from bitfleet.aggregator.ports import LOOPBACK
-from bitfleet.aggregator.storage.disk_space import KEEP_FREE_MB, Keep
+from bitfleet.aggregator.storage.blobs import KEEP_FREE_MB, Keep
 from bitfleet.aggregator.storage.state_dir import default_state_dir, reject_newer
 from bitfleet.aggregator.storage.tables import MAIN, SCHEMA
-from bitfleet.aggregator.transport.authority import DEVICE_DAYS, check_names
+from bitfleet.aggregator.transport.certificates import DEVICE_DAYS, check_names
 from bitfleet.aggregator.transport.leaves.exchange import Exchange
 from bitfleet.aggregator.transport.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
 from bitfleet.common.files.remembered import Values, flatten, nest

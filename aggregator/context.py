@@ -21,19 +21,16 @@ from bitfleet.aggregator import background, draft
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import ModelFiles
 from bitfleet.aggregator.planner.waits import Wait
-from bitfleet.aggregator.storage.blobs import Blobs
-from bitfleet.aggregator.storage.disk_space import Keep, Space
+from bitfleet.aggregator.storage.blobs import Blobs, Keep, Space
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, Round, RoundState
 from bitfleet.aggregator.storage.uploads import Uploads
-from bitfleet.aggregator.transport.authority import DEVICE_DAYS
-from bitfleet.aggregator.transport.duplicates import Duplicates
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import DEVICE_DAYS, Keyring
 from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.aggregator.transport.leaves.messages import LeafBackbone, LeafLadder
 from bitfleet.aggregator.transport.leaves.peers import Peers
 from bitfleet.aggregator.transport.mqtt.logins import Logins
-from bitfleet.aggregator.transport.mqtt.presence import Presence, Rival
+from bitfleet.aggregator.transport.mqtt.presence import Duplicates, Presence, Rival
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.linear import select_labelled
 from bitfleet.protocol.model.architecture import Architecture

@@ -14,7 +14,7 @@ from bitfleet.aggregator.jobs import defaults
 from bitfleet.aggregator.jobs.inheritance import inherit
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
-from bitfleet.aggregator.members import display_names, placing
+from bitfleet.aggregator.members import display_names, joining
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, initial_model, ratings, versions
 from bitfleet.aggregator.storage import entries
@@ -117,7 +117,7 @@ def add_job(fleet: FleetContext, name: str, new: NewJob) -> None:
             session.merge(QuantizedBackbone(job=name, **same))
     context.models.release()
     fleet.jobs = fleet.jobs | {name: context}  # a new dictionary, since other threads iterate over the old one
-    placing.place_all(fleet)
+    joining.place_all(fleet)
 
 
 def remove_job(fleet: FleetContext, name: str) -> None:
@@ -130,5 +130,5 @@ def remove_job(fleet: FleetContext, name: str) -> None:
         entries.ADDED_GROUPS.delete(session, name)
     context = fleet.jobs[name]
     context.job = replace(context.job, groups=())
-    placing.place_all(fleet)
+    joining.place_all(fleet)
     fleet.jobs = {other: each for other, each in fleet.jobs.items() if other != name}

@@ -40,7 +40,7 @@ from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.routing import open_to_all
 from bitfleet.aggregator.api.timing_routes import timing
 from bitfleet.aggregator.roles import ANONYMOUS
-from bitfleet.aggregator.transport.keyring import SERVER, Keyring
+from bitfleet.aggregator.transport.certificates import SERVER, Keyring
 from bitfleet.common.installation import installed_version
 
 MAX_BODY_BYTES: Final = 64 * 1024

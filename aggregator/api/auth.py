@@ -20,7 +20,7 @@ from bitfleet.aggregator.api.device_schemas import DEVICE
 from bitfleet.aggregator.api.users import TooManyWrongTokens, digest_of
 from bitfleet.aggregator.roles import ANONYMOUS, Actor, least
 from bitfleet.aggregator.storage.tables import MAIN
-from bitfleet.aggregator.transport.leaves import passes
+from bitfleet.aggregator.transport.leaves import peers
 from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.common.spelling import spell
 
@@ -152,13 +152,13 @@ class AdmitFromRoot:
         self._root = root
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        written = Headers(scope=scope).get(passes.HEADER) if scope["type"] == "http" else None
+        written = Headers(scope=scope).get(peers.HEADER) if scope["type"] == "http" else None
         if written is not None:
             query = scope["query_string"].decode("latin-1")
             target = scope["raw_path"].decode("latin-1") + (f"?{query}" if query else "")
             try:
                 scope[_VISITOR] = self._root.admit(written, scope["method"], target)
-            except passes.PassRefused as error:
+            except peers.PassRefused as error:
                 await problems.problem(HTTPStatus.FORBIDDEN, str(error))(scope, receive, send)
                 return
         await self._app(scope, receive, send)

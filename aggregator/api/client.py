@@ -14,10 +14,9 @@ import urllib3
 from urllib3.exceptions import ProtocolError, ReadTimeoutError
 
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.storage import secret_files, state_dir
+from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.state_dir import running
-from bitfleet.aggregator.transport.authority import AUTHORITY
-from bitfleet.aggregator.transport.keyring import CERTIFICATES
+from bitfleet.aggregator.transport.certificates import AUTHORITY, CERTIFICATES
 from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import NotText, text_of
 from bitfleet.protocol.wire.membership import is_join_token, may_be_plain_join_token
@@ -255,7 +254,7 @@ def _authority(state: Path, environment: Mapping[str, str]) -> Path | None:
 
 
 def _local_token(state: Path) -> str:
-    path = state / secret_files.ADMIN_TOKEN
+    path = state / state_dir.ADMIN_TOKEN
     try:
         return text_of(path.read_bytes()).strip()
     except (OSError, NotText):

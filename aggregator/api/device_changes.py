@@ -25,7 +25,7 @@ from bitfleet.aggregator.api.words import some_of
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.members import credentials, display_names, placing
+from bitfleet.aggregator.members import credentials, display_names, joining
 from bitfleet.aggregator.models import exports, scores, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
@@ -68,7 +68,7 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
                 job = fleet.job_of_group(change.group)
                 moved = [row for row in rows if row.job != job]
                 for row in moved:
-                    placing.start_afresh(row, job)
+                    joining.start_afresh(row, job)
                 _choose(session, fleet, moved)
         return answer_for(session, fleet, change, rows, _effects(session, fleet, rows, before), warnings)
 
@@ -110,7 +110,7 @@ def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], c
         case _:
             with session.no_autoflush:
                 for row in _in_batches(session, rows):
-                    _change_one(session, placing.enter(session, fleet, row), row, change)
+                    _change_one(session, joining.enter_job_of(session, fleet, row), row, change)
     _settle_stopped_changes(session, {row.id for row in rows}, change)
     return _effects(session, fleet, rows, before)
 
@@ -153,8 +153,8 @@ def still_changing(pending: entries.PendingChange) -> CommandRefused:
 
 def _in_batches(session: JobSession, rows: Sequence[Device]) -> Iterator[Device]:
     """Flush now and then: a flush per device is slow, and so is `JobSession.get` with thousands of pending rows."""
-    for begin in range(0, len(rows), placing.BATCH):
-        yield from rows[begin : begin + placing.BATCH]
+    for begin in range(0, len(rows), joining.WELCOME_BATCH):
+        yield from rows[begin : begin + joining.WELCOME_BATCH]
         session.flush()
 
 
@@ -304,13 +304,13 @@ def _rung_for(context: JobContext, rows: Sequence[Device], typed: str | None) ->
 
 def _offer(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> None:
     for row in _in_batches(session, rows):
-        exports.offer_model(session, placing.enter(session, fleet, row), row)
+        exports.offer_model(session, joining.enter_job_of(session, fleet, row), row)
 
 
 def _set_group(session: JobSession, fleet: FleetContext, rows: Sequence[Device], group: str) -> None:
     for row in rows:
         row.group = group
-    placing.welcome(session, fleet, [row for row in rows if placing.place(session, fleet, row)])
+    joining.welcome(session, fleet, [row for row in rows if joining.place(session, fleet, row)])
 
 
 def _change_one(session: JobSession, context: JobContext, row: Device, change: Change) -> None:

@@ -24,7 +24,7 @@ from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import activity, fine_tuning, requests, status, wanted_sums
 from bitfleet.aggregator.scheduler.tasks import failed_in_a_row, newest_round
 from bitfleet.aggregator.scheduler.view import FleetView
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
+from bitfleet.aggregator.storage import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.common.spelling import spell

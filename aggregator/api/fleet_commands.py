@@ -11,7 +11,7 @@ from bitfleet.aggregator.context import LOG_WAIT_S, FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.health.maintenance import retention
-from bitfleet.aggregator.members import display_names, placing
+from bitfleet.aggregator.members import display_names, joining
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import schedulers
 from bitfleet.aggregator.scheduler.ladder import forgetting
@@ -67,7 +67,7 @@ def forget(fleet: FleetContext, device: str) -> forgetting.Forgotten:
     """Revoke a device if necessary, and remove what was learned from its pictures."""
     with fleet.store.transaction() as session:
         member = _member(session, device)
-        context = placing.enter(session, fleet, member)
+        context = joining.enter_job_of(session, fleet, member)
         if not member.revoked:
             device_changes.revoke(session, fleet, member)
         forgotten = forgetting.forget(session, context, member)
@@ -97,7 +97,7 @@ def request_log(fleet: FleetContext, device: str, request: str) -> None:
         if not member.info_or_blank.sends_log:
             version = member.info_or_blank.version or "of an unknown version"
             raise CommandRefused(Fault.CONFLICT, f"the agent of {device}, {version}, is too old to send its log")
-        placing.enter(session, fleet, member)
+        joining.enter_job_of(session, fleet, member)
         expires_at = fleet.clock() + LOG_WAIT_S
         outbox.post(session, fleet.topics.device(device, "offer"), LogRequest(request), expires_at=expires_at)
 

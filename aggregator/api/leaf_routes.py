@@ -26,7 +26,7 @@ from bitfleet.aggregator.api.paging import LARGEST, BadCursor, Page, Window
 from bitfleet.aggregator.api.routing import MISSING, DeviceName, found, reading_router, writing_router
 from bitfleet.aggregator.roles import Actor
 from bitfleet.aggregator.storage.tables import Device
-from bitfleet.aggregator.transport.leaves import passes
+from bitfleet.aggregator.transport.leaves import peers
 from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.aggregator.transport.leaves.peers import Leaf, Peers
 from bitfleet.aggregator.transport.leaves.registry import Leaves
@@ -41,7 +41,7 @@ OF_CONNECTION: Final = frozenset(
     {"connection", "keep-alive", "proxy-authorization", "te", "trailer", "transfer-encoding", "upgrade", "expect"}
 )
 """Hop-by-hop headers (RFC 9110, 7.6.1)."""
-NOT_HANDED_ON: Final = OF_CONNECTION | {"authorization", "cookie", PREFIX, passes.HEADER}
+NOT_HANDED_ON: Final = OF_CONNECTION | {"authorization", "cookie", PREFIX, peers.HEADER}
 reading = reading_router()
 writing = writing_router()
 handed_on = APIRouter(include_in_schema=False, dependencies=[Depends(signed_in)])
@@ -118,8 +118,8 @@ class LeafRequests:
         return AsyncRequest(method, leaf.report.address + (target if query else path), await self._trust(leaf))
 
     def _pass_header(self, leaf: Leaf, actor: Actor, request: AsyncRequest) -> dict[str, str]:
-        asked = passes.Request(leaf.name, request.method, request.target)
-        return {passes.HEADER: self._leaves.write_pass(actor, asked)}
+        asked = peers.PassedRequest(leaf.name, request.method, request.target)
+        return {peers.HEADER: self._leaves.write_pass(actor, asked)}
 
     async def _trust(self, leaf: Leaf) -> ssl.SSLContext:
         """Trust only the leaf's authority. It certifies no other servers, so host names need no check."""

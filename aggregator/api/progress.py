@@ -15,10 +15,9 @@ from bitfleet.aggregator.planner.waits import NAMED
 from bitfleet.aggregator.scheduler.ladder import fine_tuning
 from bitfleet.aggregator.scheduler.ladder.fine_tuning import began_at, schedule_of
 from bitfleet.aggregator.scheduler.tasks import newest_round, resumes_at, terms_of
-from bitfleet.aggregator.storage import columns, entries
-from bitfleet.aggregator.storage.job_state import stored_rounds
-from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
+from bitfleet.aggregator.storage import columns, entries, stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.model.rungs import with_pixels

@@ -34,8 +34,7 @@ from bitfleet.aggregator.rounds.kinds import masked_solve, tune
 from bitfleet.aggregator.scheduler import balance, quarantine, trainers
 from bitfleet.aggregator.scheduler.ladder import flipping, network_advice
 from bitfleet.aggregator.scheduler.tasks import newest_round
-from bitfleet.aggregator.storage import columns
-from bitfleet.aggregator.storage.job_state import stored_sums
+from bitfleet.aggregator.storage import columns, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
     Device,

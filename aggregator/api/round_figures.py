@@ -11,7 +11,7 @@ from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.train import Train
 from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of, terms_of
-from bitfleet.aggregator.storage import training_log
+from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Energy, Export, Model, Round, RoundCode, Update
 from bitfleet.protocol import networks
@@ -62,7 +62,7 @@ def _trained_values(context: JobContext, row: Round, devices: int) -> int:
 
 def _down_bytes(session: JobSession, context: JobContext, row: Round) -> int | None:
     """Devices' downloads are only recorded for fine-tuning. From scratch, count the base models that were offered."""
-    if logged := training_log.read(session, context.name, [row.number]):
+    if logged := history.read_totals(session, context.name, [row.number]):
         return logged[row.number].received_bytes
     if not isinstance(kinds.of_round(row), Train):
         return None

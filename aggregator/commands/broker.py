@@ -7,8 +7,16 @@ from typing import Annotated
 import typer
 
 from bitfleet.aggregator.commands.console import StateOption
-from bitfleet.aggregator.transport.authority import AUTHORITY, Authority, backdated, check_names, private_key
-from bitfleet.aggregator.transport.keyring import CERTIFICATES, REVOKED, SERVER
+from bitfleet.aggregator.transport.certificates import (
+    AUTHORITY,
+    CERTIFICATES,
+    REVOKED,
+    SERVER,
+    Authority,
+    backdated,
+    check_names,
+    private_key,
+)
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.transport.mqtt.configurations import KINDS
 from bitfleet.common.files.outputs import make_output_folder, write_outputs

@@ -285,7 +285,7 @@ def notify_test(
     [bold]bitfleet service notify-test --config fleet.toml[/bold]
     """
     from bitfleet.aggregator.config import load_notify
-    from bitfleet.aggregator.health.recipients import Notification, NotificationError, recipients_of
+    from bitfleet.aggregator.health.notifications import Notification, NotificationError, recipients_of
     from bitfleet.aggregator.server import starting
 
     fleet, urls = load_notify(starting.recall_table(config, os.environ, state))

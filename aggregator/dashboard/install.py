@@ -39,7 +39,7 @@ from bitfleet.aggregator.dashboard.ingress import visit_of
 from bitfleet.aggregator.dashboard.reverse_proxy import UnderPath, inside
 from bitfleet.aggregator.dashboard.sessions import LIVES_S, Sessions
 from bitfleet.aggregator.roles import ANONYMOUS, Role
-from bitfleet.aggregator.storage.secret_files import ADMIN_TOKEN
+from bitfleet.aggregator.storage.state_dir import ADMIN_TOKEN
 from bitfleet.common.spelling import spell
 
 FOLDER: Final = Path(__file__).parent

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
+from enum import Enum, auto
 from typing import Final
 
 from sqlalchemy import ColumnElement, func, select, true
@@ -10,12 +11,11 @@ from sqlalchemy.orm import defer
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner.capabilities import rests, why_classifier
 from bitfleet.aggregator.planner.records import DeviceInfo, DeviceReport
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage import entries, stored_devices
 from bitfleet.aggregator.storage.store import JobSession, per_job
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.model import rungs
-from bitfleet.protocol.wire.messages import TELEMETRY_S, Birth, State, Status, Telemetry
+from bitfleet.protocol.wire.messages import TELEMETRY_S, Birth, DeclineReason, State, Status, Telemetry
 
 SUGGESTED_FROM: Final = 1000
 """Comparing a mistyped name with more devices would hold up other commands."""
@@ -184,3 +184,37 @@ def suggestion(session: JobSession, mistyped: str) -> str:
         mistyped, session.scalars(select(Device.id).where(~Device.revoked).limit(SUGGESTED_FROM)).all(), 1
     )
     return f"; did you mean {close[0]}?" if close else ""
+
+
+# --- codes for what a device reports of a failure; the rest of the aggregator only shows the text ---
+
+
+class Shortage(Enum):
+    """What a device has run out of."""
+
+    DISK = auto()
+    MEMORY = auto()
+
+
+_SIGNS: Final = {
+    Shortage.DISK: (DeclineReason.NO_SPACE.value, "no space left"),
+    Shortage.MEMORY: ("out of memory", "memory runs out", "not enough memory"),
+}
+"""An error has no code on the wire. These are the words of released agents, their libraries and Linux: only add."""
+
+
+def shortage_in(error: str) -> Shortage | None:
+    error = error.lower()
+    return next((each for each, signs in _SIGNS.items() if any(sign in error for sign in signs)), None)
+
+
+def decline_reason(note: str) -> DeclineReason | None:
+    """Return the code with which the note on a declined task begins."""
+    code = note.partition(":")[0]
+    return DeclineReason(code) if code in set(DeclineReason) else None
+
+
+def decline_detail(note: str) -> str:
+    """Return the device's own words in the note on a declined task, or else its code."""
+    code, _, detail = note.partition(": ")
+    return detail or code

@@ -16,9 +16,8 @@ from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import LEAF, some_of
 from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.scheduler import ladder, tasks
-from bitfleet.aggregator.storage import columns, entries
+from bitfleet.aggregator.storage import columns, entries, stored_devices
 from bitfleet.aggregator.storage.entries import PendingChange
-from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause, Round
 from bitfleet.common.number_formats import plural

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from bitfleet.aggregator.devices.failures import Shortage, decline_reason, shortage_in
+from bitfleet.aggregator.devices import Shortage, decline_reason, shortage_in
 from bitfleet.aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
 from bitfleet.aggregator.health.problem import (
     CAMERA_REMEDY,

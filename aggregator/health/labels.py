@@ -19,9 +19,8 @@ from bitfleet.aggregator.planner.versions.objections import Objection
 from bitfleet.aggregator.planner.waits import LEAF, some_of
 from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.scheduler.ladder import collected_sums, label_check
-from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage import columns, stored_devices, stored_sums
 from bitfleet.aggregator.storage.history import DAY_S
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.spelling import spell

@@ -35,8 +35,7 @@ from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.rounds import eligibility, leaves, masked
 from bitfleet.aggregator.scheduler import balance, tasks
 from bitfleet.aggregator.scheduler.tasks import declined, has_ended, newest_round
-from bitfleet.aggregator.storage import audit, columns
-from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage import audit, columns, stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
     FINISHED,

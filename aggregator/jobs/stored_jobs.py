@@ -13,7 +13,7 @@ from sqlalchemy.exc import DatabaseError
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.storage import entries, state_dir
 from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
-from bitfleet.aggregator.storage.databases.base import StoreError
+from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.store import open_database
 
 # Plain SQL, because an older schema is upgraded only after the settings have been validated.

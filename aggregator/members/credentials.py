@@ -20,8 +20,15 @@ from bitfleet.aggregator.ports import EVERY_ADDRESS
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Certificate, Device
-from bitfleet.aggregator.transport.authority import Authority, RequestRefused, backdated, private_pem, requested_key
-from bitfleet.aggregator.transport.keyring import CERTIFICATES, Keyring
+from bitfleet.aggregator.transport.certificates import (
+    CERTIFICATES,
+    Authority,
+    Keyring,
+    RequestRefused,
+    backdated,
+    private_pem,
+    requested_key,
+)
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, NoBroker, take_over
 from bitfleet.aggregator.transport.mqtt.logins import Logins
 from bitfleet.common.files.writing import write_atomic

@@ -15,8 +15,7 @@ from bitfleet.aggregator.models import evaluation, versions
 from bitfleet.aggregator.models.evaluation import is_trusted
 from bitfleet.aggregator.planner.records import read_stage
 from bitfleet.aggregator.planner.versions.accuracy import Basis, ModelAccuracy
-from bitfleet.aggregator.storage import columns
-from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage import columns, stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.common.number_formats import plural

@@ -23,8 +23,7 @@ from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import classes, scores, versions
 from bitfleet.aggregator.planner.records import read_answers
 from bitfleet.aggregator.planner.versions.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
-from bitfleet.aggregator.storage import columns
-from bitfleet.aggregator.storage.job_state import stored_tasks
+from bitfleet.aggregator.storage import columns, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
 from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITES, FLEET_VALIDATION

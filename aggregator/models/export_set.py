@@ -18,8 +18,8 @@ from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, classes, evaluation, exports, forgotten, test_pictures, versions
+from bitfleet.aggregator.storage import stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
-from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession, StoreReader
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export, Model, Round
 from bitfleet.common.progress import Progress, ignore

@@ -12,9 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from sqlalchemy import func, select
 
 from bitfleet.aggregator.models import backbone, versions
-from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage import entries, stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.blobs import BlobReader
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model, Round, Task

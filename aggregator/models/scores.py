@@ -20,8 +20,7 @@ from bitfleet.aggregator.planner.versions.accuracy import (
     on_test_pictures,
     paired_with,
 )
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
+from bitfleet.aggregator.storage import entries, stored_devices, stored_models, stored_tasks
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import BackboneScores, Model

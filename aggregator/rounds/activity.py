@@ -14,8 +14,8 @@ from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.rounds import closing, kinds, leaves, masked
 from bitfleet.aggregator.rounds.moves import ACCEPTING
 from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, resumes_at, terms_of
-from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.tables import (
     FINISHED,
     Device,

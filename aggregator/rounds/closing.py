@@ -32,8 +32,8 @@ from bitfleet.aggregator.scheduler.tasks import (
 from bitfleet.aggregator.scheduler.view import Rejection, read_histories, select_among
 from bitfleet.aggregator.storage import columns, history, outbox
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.tables import (
     FINISHED,
     Device,

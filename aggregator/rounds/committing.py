@@ -12,7 +12,7 @@ from bitfleet.aggregator.rounds.moves import move, releasing
 from bitfleet.aggregator.scheduler import decisions, ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, requests, stages, status, wanted_sums
 from bitfleet.aggregator.scheduler.view import Rejection
-from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundState
 from bitfleet.aggregator.transport.leaves.messages import ModelFile

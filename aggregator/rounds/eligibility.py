@@ -26,8 +26,8 @@ from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.scheduler import balance, snapshot, tasks
 from bitfleet.aggregator.scheduler.tasks import at_work, declined, newest_round, tasks_of
 from bitfleet.aggregator.scheduler.view import FleetView
-from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Update
 from bitfleet.common.spelling import spell
 

@@ -22,9 +22,9 @@ from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import fine_tuning
 from bitfleet.aggregator.scheduler.tasks import newest_round, note_put_off_at_leaf, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView, Part
-from bitfleet.aggregator.storage.job_state import stored_rounds
-from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
+from bitfleet.aggregator.storage import stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
 from bitfleet.aggregator.transport.leaves.exchange import ExchangeError
 from bitfleet.aggregator.transport.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version

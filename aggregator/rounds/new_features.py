@@ -28,10 +28,9 @@ from bitfleet.aggregator.rounds.rollback import abort
 from bitfleet.aggregator.scheduler import decisions, inherited
 from bitfleet.aggregator.scheduler.ladder import candidates, stages
 from bitfleet.aggregator.scheduler.tasks import committed, mark_missed
-from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage import entries, stored_devices
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import NextNetwork
-from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState, Task
 from bitfleet.export.weights import Weights

@@ -27,8 +27,7 @@ from bitfleet.aggregator.scheduler.tasks import (
     trains_everything,
 )
 from bitfleet.aggregator.scheduler.view import FleetView, Step
-from bitfleet.aggregator.storage import history, training_log
-from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage import history, stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundCode, RoundState
 from bitfleet.aggregator.transport.leaves.client import RootClient
@@ -140,7 +139,7 @@ def _open(context: JobContext, current: Round, step: Step) -> bool:
         current.opened_at = context.fleet.clock()
         session.add(current)
         if kind.name == RoundCode.TUNE or (step.model.on_trial and step.model.trained):
-            training_log.begin(session, context.name, current.number)
+            history.begin_totals(session, context.name, current.number)
         session.flush()
         session.add_all(tasks)
         history.add_offers(session, current.opened_at, tasks)

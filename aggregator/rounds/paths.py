@@ -10,7 +10,7 @@ from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.scheduler.ladder import flipping
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.scheduler.view import Part
-from bitfleet.aggregator.storage.job_state import stored_sums
+from bitfleet.aggregator.storage import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, Update
 

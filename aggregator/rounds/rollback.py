@@ -21,8 +21,8 @@ from bitfleet.aggregator.scheduler import decisions, inherited, ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, forgetting, requests, stages
 from bitfleet.aggregator.scheduler.ladder.candidates import export_backbone
 from bitfleet.aggregator.scheduler.tasks import announce_state, committed, has_ended, mark_missed
+from bitfleet.aggregator.storage import stored_models
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState, Task
 from bitfleet.aggregator.transport.leaves.messages import ModelFile

@@ -16,9 +16,9 @@ from bitfleet.aggregator.scheduler import decisions, trainers
 from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning
 from bitfleet.aggregator.scheduler.tasks import PUT_OFF, cancel, terms_of
 from bitfleet.aggregator.scheduler.view import Due, FleetView
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
-from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.tables import FINISHED, Round, RoundCode, RoundState, Task, TaskState
 from bitfleet.aggregator.transport.leaves.client import RootClient
 

@@ -31,8 +31,7 @@ from bitfleet.aggregator.scheduler.ladder import (
 )
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.scheduler.view import Due, FleetView, Step
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage import entries, stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode
 

@@ -22,7 +22,7 @@ from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.planner.rungs.ladder import LONGEST_WAIT_S
 from bitfleet.aggregator.scheduler.tasks import offer_of
-from bitfleet.aggregator.storage import history, training_log
+from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.history import DAY_S, FLEET, HOUR_S, HOURS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Energy, Task, TaskState
@@ -180,7 +180,7 @@ def book_update(session: JobSession, job: Job, task: Task, manifest: Manifest, n
     books.add(task, Purpose.TRAINING, manifest.energy_mj, manifest.energy_source)
     for spent in manifest.spent:
         books.add(task, spent.purpose, spent.energy_mj, spent.source)
-    with training_log.changing(session, task.job, task.round) as entry:
+    with history.changing_totals(session, task.job, task.round) as entry:
         entry.add(manifest, is_accepted=task.state is TaskState.ACCEPTED)
 
 
@@ -198,7 +198,7 @@ def book_broadcast(session: JobSession, job: Job, number: int, tasks: Iterable[T
         each_mj = job.link.down_mj(equals[0][1], len(equals))
         for task, _ in equals:
             books.add(task, Purpose.DOWN, each_mj, EnergySource.MODELLED)
-        with training_log.changing(session, equals[0][0].job, number) as entry:
+        with history.changing_totals(session, equals[0][0].job, number) as entry:
             entry.received_bytes += sum(size_bytes for _, size_bytes in equals)
 
 

@@ -13,7 +13,7 @@ from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, stages
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import changed_devices
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.scheduler.view import FleetView
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums
+from bitfleet.aggregator.storage import stored_devices, stored_rounds, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.aggregator.transport.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version

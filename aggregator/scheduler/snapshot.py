@@ -39,14 +39,8 @@ from bitfleet.aggregator.scheduler.ladder import (
 )
 from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, offer_of, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView
-from bitfleet.aggregator.storage import columns, entries
+from bitfleet.aggregator.storage import columns, entries, stored_devices, stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.entries import _START_TRAINING
-from bitfleet.aggregator.storage.job_state import (
-    stored_devices,
-    stored_models,
-    stored_rounds,
-    stored_tasks,
-)
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, Update
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES

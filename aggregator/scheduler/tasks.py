@@ -21,10 +21,10 @@ from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.waits import Ending, Wait, Why
 from bitfleet.aggregator.storage import entries, outbox
-from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
-from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession, per_job
+from bitfleet.aggregator.storage.stored_rounds import IS_TUNING
+from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.tables import (
     FINISHED,
     Device,

@@ -16,7 +16,7 @@ from sqlalchemy import func, select
 
 from bitfleet.aggregator import draft
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.devices.failures import decline_detail, decline_reason
+from bitfleet.aggregator.devices import decline_detail, decline_reason
 from bitfleet.aggregator.jobs.pretrained.credit import last_move
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.planner import capabilities, runs
@@ -28,8 +28,7 @@ from bitfleet.aggregator.planner.trainers.team import Elsewhere, Team, describe_
 from bitfleet.aggregator.scheduler import balance
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.scheduler.view import FleetView, Step
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums, stored_tasks
+from bitfleet.aggregator.storage import entries, stored_devices, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode, Task, Update
 from bitfleet.common.spelling import spell

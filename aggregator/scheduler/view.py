@@ -24,7 +24,7 @@ from bitfleet.aggregator.planner.versions.regressions import Drop
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import tasks
 from bitfleet.aggregator.scheduler.tasks import trains_everything
-from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, TaskState, Update
 

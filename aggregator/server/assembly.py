@@ -4,32 +4,81 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
+from dataclasses import asdict
 from functools import partial
 from types import MappingProxyType
 from typing import Any
 
+from sqlalchemy import func, select
+
+from bitfleet.aggregator import devices, health
+from bitfleet.aggregator.api import summaries
 from bitfleet.aggregator.config import Config, ConfigError, SecondaryJob
 from bitfleet.aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
 from bitfleet.aggregator.health.maintenance import conversion
 from bitfleet.aggregator.jobs import defaults, shared_job
 from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
-from bitfleet.aggregator.members import joining, placing
-from bitfleet.aggregator.models import classes, initial_model, ratings
-from bitfleet.aggregator.rounds import kinds, leaf, leaves, new_features
-from bitfleet.aggregator.scheduler import inherited
-from bitfleet.aggregator.server import leaf_report
-from bitfleet.aggregator.storage import entries, secret_files, state_dir
-from bitfleet.aggregator.storage.blobs import BlobError, Blobs
-from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.models import classes, deployed, evaluation, initial_model, ratings
+from bitfleet.aggregator.rounds import closing, eligibility, kinds, leaf, leaves, new_features, opening
+from bitfleet.aggregator.scheduler import inherited, leaf_ladder
+from bitfleet.aggregator.storage import entries, state_dir
+from bitfleet.aggregator.storage.blobs import BlobError, Blobs, Keep
 from bitfleet.aggregator.storage.identity import open_own_store
-from bitfleet.aggregator.storage.tables import MAIN, RoundState
+from bitfleet.aggregator.storage.tables import MAIN, Device, RoundState
 from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.aggregator.transport.leaves.exchange import Exchange
+from bitfleet.aggregator.transport.leaves.messages import LeafJob, LeafReport
 from bitfleet.aggregator.transport.leaves.registry import Leaves
 from bitfleet.common.entry_points import load_installed
+from bitfleet.common.installation import installed_version
 from bitfleet.protocol import plugins
+from bitfleet.protocol.wire.messages import Status
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 from bitfleet.protocol.wire.topics import Topics
+
+# --- the status report that a leaf aggregator sends to its root every few seconds ---
+
+
+def leaf_report(fleet: FleetContext, advertised: str, port: int, host: str) -> LeafReport:
+    """Build the report. The leaf's address is the `advertised` URL, or else this host and port."""
+    place = f"[{host}]" if ":" in host else host or "127.0.0.1"
+    with fleet.store.of(None).reading() as session:
+        by_status = select(Device.status, func.count()).where(~Device.revoked).group_by(Device.status)
+        counts: dict[str, int] = dict(session.execute(by_status).all())
+        problems = health.current(session, fleet)
+    return LeafReport(
+        address=advertised or f"{'https' if fleet.keyring else 'http'}://{place}:{port}",
+        authority=fleet.keyring.authority.fingerprint if fleet.keyring else "",
+        members=sum(counts.values()),
+        online=counts.get(Status.ONLINE, 0),
+        jobs={name: _job_report(context) for name, context in fleet.jobs.items()},
+        version=installed_version(),
+        problems=[asdict(problem) for problem in problems],
+    )
+
+
+def _job_report(context: JobContext) -> LeafJob:
+    with context.store.reading() as session:
+        now = eligibility.fleet_view(session, context, 0)
+        own = kinds.of_job(context.job)
+        ready = own[0].ready_devices(now) if opening.have_gathered(session, context) else 0
+        in_use = sorted(devices.precisions_in_use(session))
+        named = [asdict(each) for each in classes.proposals(session)]
+        ladder = leaf_ladder.report(now, ready) if context.job.rungs else None
+        # Stored sums and scores can be submitted without any device.
+        for_ladder = sum(each.news + each.scorers for each in ladder.backbones.values()) if ladder else 0
+        return LeafJob(
+            ready,
+            in_use,
+            named,
+            summaries.summary(session).model_dump(),
+            evaluation.reports(session),
+            stalled=closing.is_stalled(session, context, ready + for_ladder),
+            ladder=ladder,
+            gains=deployed.gains_here(session),
+        )
+
 
 Submit = Callable[[Callable[[], Any]], Any]
 """Runs a function on the thread that writes."""
@@ -68,7 +117,7 @@ def assemble_fleet(
             store=store,
             blobs=Blobs(config.state_dir / state_dir.BLOBS),
             topics=Topics(config.fleet),
-            server_key=server_key or secret_files.server_key(config.state_dir).public,
+            server_key=server_key or state_dir.server_key(config.state_dir).public,
             clock=clock,
             monotonic=monotonic,
             on_transition=on_transition,
@@ -82,7 +131,7 @@ def assemble_fleet(
             if not config.root:  # a leaf has no settings to correct
                 _require_new_plugins(context)
             _prepare(context, inherits_classes=inherits_classes, is_leaf=bool(config.root))
-        placing.place_all(fleet)
+        joining.place_all(fleet)
         on_failure.pop_all()
     return fleet
 
@@ -104,7 +153,7 @@ def connect_to_root(
         name=name,
         key=key,
         folder=fleet.blobs.folder.parent,
-        report=partial(leaf_report.report, fleet, url, http_port),
+        report=partial(leaf_report, fleet, url, http_port),
         expect=lambda invitation: submit(partial(joining.expect, fleet, invitation)),
         on_change=fleet.wake,
     )

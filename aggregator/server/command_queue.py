@@ -1,5 +1,6 @@
-"""Functions that other threads want the coordinator to run. They go ahead of queued messages."""
+"""How the coordinator's thread runs functions: for other threads, and without being ended by their errors."""
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -8,7 +9,10 @@ from dataclasses import dataclass
 from queue import Queue
 from typing import Any, Final, TypeVar
 
+from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import Busy
+from bitfleet.aggregator.storage.database import DatabaseTaken, is_disk_full
+from bitfleet.aggregator.transport.mqtt.presence import FleetNameTaken
 from bitfleet.common.threads import fulfil
 
 T = TypeVar("T")
@@ -72,3 +76,36 @@ class CommandQueue:
             result = self._waiting.popleft().result
             if result.set_running_or_notify_cancel():
                 result.set_exception(Busy(STOPPING))
+
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+class ErrorGuard:
+    """Logs errors. Only another aggregator with the same database or fleet name stops this one.
+
+    Attributes:
+        stopping: set when the thread should end.
+        fatal: the error that has set it, if any.
+    """
+
+    def __init__(self, fleet: FleetContext, stopping: threading.Event) -> None:
+        self._fleet = fleet
+        self.stopping = stopping
+        self.fatal: DatabaseTaken | FleetNameTaken | None = None
+
+    def run(self, what: str, act: Callable[[], object]) -> None:
+        try:
+            act()
+        except Exception as error:  # noqa: BLE001 (one bad message must not stop the fleet)
+            self.report(what, error)
+
+    def report(self, what: str, error: Exception) -> None:
+        if isinstance(error, DatabaseTaken | FleetNameTaken):
+            self.fatal = error  # this process's cached state may be outdated
+            self.stopping.set()
+        elif is_disk_full(error):
+            where = self._fleet.blobs.folder if isinstance(error, OSError) else self._fleet.store.database
+            log.error("%s: the disk of %s is full; free up space, accepted updates are safe", what, where)
+        else:
+            log.error("%s: %s", what, error, exc_info=error)

@@ -12,7 +12,7 @@ from sqlalchemy import select, tuple_
 from bitfleet.aggregator import devices, rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
-from bitfleet.aggregator.members import placing, rollout
+from bitfleet.aggregator.members import joining, rollout
 from bitfleet.aggregator.models import classes, deployed, exports
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
@@ -23,13 +23,12 @@ from bitfleet.aggregator.scheduler.ladder import forgetting, validation
 from bitfleet.aggregator.scheduler.ladder.collected_sums import has_no_labels
 from bitfleet.aggregator.scheduler.tasks import has_open_task, offer_of
 from bitfleet.aggregator.server import ingest
-from bitfleet.aggregator.storage import outbox
-from bitfleet.aggregator.storage.job_state import stored_tasks
-from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS, OpenTask
+from bitfleet.aggregator.storage import outbox, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS, OpenTask
 from bitfleet.aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from bitfleet.aggregator.storage.uploads import Upload
-from bitfleet.aggregator.transport import duplicates
+from bitfleet.aggregator.transport.mqtt import presence
 from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
 from bitfleet.protocol.privacy.masks import check_size
 from bitfleet.protocol.wire.envelope import Envelope, Stamp, admit, only, open_envelope
@@ -151,9 +150,9 @@ def _on_envelope(
         envelope = open_envelope(data, topic=topic, key_of=only(where.device, key))
         device = session.get_one(Device, envelope.sender)
         if fleet.duplicates.found_by(envelope, at_s):
-            device.report |= DeviceReport(note=duplicates.NOTE)
+            device.report |= DeviceReport(note=presence.DUPLICATE_NOTE)
         _require_new(device, envelope)
-        context = placing.enter(session, fleet, device)
+        context = joining.enter_job_of(session, fleet, device)
     except RemoteProtocolError as error:
         # No receipt: a forged or repeated manifest must not make a device delete its update.
         ingest.count_refusal(session, where.device, error.refusal)

@@ -19,8 +19,8 @@ from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.scheduler import energy_ledger, quarantine
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.storage import history, outbox
-from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskState, Update
 from bitfleet.aggregator.storage.uploads import Upload
 from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError

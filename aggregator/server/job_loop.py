@@ -11,16 +11,44 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.health.maintenance import repair
+from bitfleet.aggregator.health.maintenance import repair, retention
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.server.error_guard import ErrorGuard
-from bitfleet.aggregator.server.publisher import Publisher
-from bitfleet.aggregator.server.stepping import step
-from bitfleet.aggregator.storage.databases.base import is_disk_full
-from bitfleet.aggregator.storage.table_access import TableAccess
+from bitfleet.aggregator.server.command_queue import ErrorGuard
+from bitfleet.aggregator.server.messaging import Publisher
+from bitfleet.aggregator.storage.database import is_disk_full
+from bitfleet.aggregator.storage.queries import TableAccess
 from bitfleet.export.errors import ExportError
+
+# --- one step, which fleets that run without a broker take too ---
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """Whether anything was done, and the processor time that the rounds took, without repairs and clean-up."""
+
+    has_moved: bool
+    rounds_s: float
+
+
+def step(context: JobContext, until_s: float = inf) -> Step:
+    """Replace damaged files, remove old ones, and move the round once. Call this on the thread that writes.
+
+    If removing old files has taken the thread's processor time past `until_s`, the round waits for the next step.
+    """
+    repair.mend(context)
+    if not context.fleet.blobs.awaited:  # files that are away would count as erased
+        retention.erase_expired(context)
+        if retention.tidy(context) and time.thread_time() > until_s:
+            return Step(has_moved=True, rounds_s=0.0)
+    if context.fleet.blobs.awaited:  # tidying may find that out; rounds would fail, and count against their rungs
+        return Step(has_moved=False, rounds_s=0.0)
+    began_s = time.thread_time()
+    has_moved = rounds.advance(context)
+    return Step(has_moved, time.thread_time() - began_s)
+
 
 POLL_INTERVAL_S: Final = 5.0
 """How often an idle job is stepped anyway: a pause may have ended, or disk space been freed."""

@@ -6,12 +6,15 @@ import os
 import re
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from queue import Queue
+from threading import Lock
 from typing import Any, Final
 from zipfile import BadZipFile
 
@@ -34,30 +37,60 @@ from bitfleet.aggregator.server import logs
 from bitfleet.aggregator.server.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
-from bitfleet.aggregator.server.hold_out_watch import HoldOutFiles, watching_hold_outs
+from bitfleet.aggregator.server.hold_out import HoldOutFiles, watching_hold_outs
 from bitfleet.aggregator.server.home_assistant import HomeAssistant, earlier_prefixes
 from bitfleet.aggregator.server.metrics import Metrics
-from bitfleet.aggregator.server.plugin_calls import call_with_limit
-from bitfleet.aggregator.storage import secret_files, state_dir
+from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.feed import Feed, watch_changes
 from bitfleet.aggregator.storage.state_dir import Endpoint
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, RoundState
 from bitfleet.aggregator.transport.beacon import announcing
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import Keyring
 from bitfleet.aggregator.transport.leaves.exchange import Exchange
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, Guard, open_broker
 from bitfleet.aggregator.transport.mqtt.connection import Link
 from bitfleet.common.entry import importing
+from bitfleet.common.threads import call_in_thread
 from bitfleet.common.urls import BROKER_PORTS
 from bitfleet.export.errors import ExportError
 from bitfleet.export.pictures import load_pictures
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.plugins import supervised_by
+from bitfleet.protocol.plugins import Kind, Plugin, supervised_by
 from bitfleet.protocol.wire.envelope import AGGREGATOR
 from bitfleet.protocol.wire.ladder import encode_listing
 from bitfleet.protocol.wire.membership import prove_identity
 from bitfleet.protocol.wire.signing import SigningKey
+
+# --- time limits for calls to plug-ins ---
+# Python cannot stop a call, so each runs in a thread that can be left behind. Until that call returns, further calls to
+# its plug-in fail immediately. A plug-in is never called by two threads at once.
+
+PLUGIN_LIMITS_S: Final = {Kind.CODEC: 15.0, Kind.BIT_POLICY: 15.0, Kind.MERGE_RULE: 45.0}
+"""The coordinator waits for a codec or a policy, and a command waits 30 s for it. New labels wait for a rule."""
+S_PER_VALUE: Final = 3e-6
+"""Extra time for large arrays: 100 s to merge three updates of a ResNet18."""
+
+_TURNS: Final = defaultdict[tuple[Kind, str], Lock](Lock)
+
+
+def call_with_limit(plugin: Plugin, method: str, values: int, run: Callable[[], Any]) -> Any:
+    """Return the result of `run`. Raises PluginError if it fails, or if it or an earlier call is overdue."""
+    limit_s = PLUGIN_LIMITS_S[plugin.kind] + S_PER_VALUE * values
+
+    def end_hang(_: object) -> None:
+        plugin.hang = ""
+
+    with _TURNS[plugin.kind, plugin.name]:
+        if hang := plugin.hang:
+            raise plugin.error(hang)
+        result = call_in_thread(plugin.name, run)
+        if not wait([result], limit_s).done:
+            hang = plugin.hang = f"{method} has not returned within {limit_s:.0f} s"
+            result.add_done_callback(end_hang)
+            raise plugin.error(hang)
+    return result.result()
+
 
 SWITCH_S: Final = 0.0005
 """The interpreter's thread switch interval.
@@ -140,7 +173,7 @@ def open_service(  # noqa: PLR0915
         store = fleet.store
         stack.callback(store.close)
         on_assembled()
-        key = secret_files.server_key(config.state_dir)
+        key = state_dir.server_key(config.state_dir)
 
         http_port, broker_port = _free_ports(config, last)
         listener = stack.enter_context(
@@ -186,7 +219,7 @@ def open_service(  # noqa: PLR0915
             context=fleet.jobs[MAIN],
             submit=commands.submit,
             connected=lambda: link.connected,
-            admin_token=secret_files.admin_token(config.state_dir),
+            admin_token=state_dir.admin_token(config.state_dir),
             broker_for=broker_address(config, broker),
             broker_trust=FLEET if config.trusts_fleet else SYSTEM,
             loopback_only=config.loopback_only,

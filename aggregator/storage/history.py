@@ -4,18 +4,21 @@ Figures accumulate in a session and are written when it commits. Fleet totals ha
 does not require summing a million device rows.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from math import ceil
 from typing import Any, Final
 
-from sqlalchemy import Insert, Table, delete
+from pydantic import BaseModel
+from sqlalchemy import Insert, Table, delete, select
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import Session
 
+from bitfleet.aggregator.model_states import Validation
 from bitfleet.aggregator.planner.records import DeviceReport
-from bitfleet.aggregator.storage.tables import History, HistoryDay, Task
-from bitfleet.protocol.wire.messages import Telemetry
+from bitfleet.aggregator.storage.tables import History, HistoryDay, KeyValue, Task
+from bitfleet.protocol.wire.messages import EnergySource, Manifest, Telemetry
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
@@ -118,3 +121,60 @@ def thin(session: Session, now: float) -> None:
     """Delete expired hourly and daily rows."""
     session.execute(delete(HOURS).where(HOURS.c.start < hours_since(now)))
     session.execute(delete(DAYS).where(DAYS.c.start < int(now) - DAYS_KEPT_S))
+
+
+# --- what each round of a fine-tuning has cost and achieved, including the rounds that validate its result ---
+# The totals grow with each update, so reading them takes one row a round, however many devices there are. Other rounds,
+# and those of earlier releases, have no entry.
+
+_TOTALS_PREFIX: Final = "training-log:"
+
+
+class RoundTotals(BaseModel):
+    """A round's totals. Only the last round of a training has `results`, by rung."""
+
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    energy_mj: float = 0.0
+    is_modelled: bool = False
+    samples: int = 0
+    loss_sum: float = 0.0
+    results: dict[str, Validation] = {}
+
+    def add(self, manifest: Manifest, *, is_accepted: bool) -> None:
+        self.sent_bytes += manifest.payload_bytes
+        self.received_bytes += manifest.fetched_bytes
+        self.energy_mj += manifest.energy_mj
+        self.is_modelled |= manifest.energy_source != EnergySource.MEASURED
+        if is_accepted:
+            self.samples += manifest.samples
+            self.loss_sum += manifest.samples * manifest.loss
+
+
+def _totals_key(job: str, number: int) -> str:
+    return f"{_TOTALS_PREFIX}{job}:{number}"
+
+
+def begin_totals(session: Session, job: str, number: int) -> None:
+    session.merge(KeyValue(name=_totals_key(job, number), value=b"{}"))
+
+
+@contextmanager
+def changing_totals(session: Session, job: str, number: int) -> Iterator[RoundTotals]:
+    """Yield a round's entry, and store it afterwards. Changes are dropped if the round has none."""
+    with session.no_autoflush:  # so that a hundred updates are written together
+        row = session.get(KeyValue, _totals_key(job, number))
+    entry = RoundTotals.model_validate_json(row.value) if row else RoundTotals()
+    yield entry
+    if row:
+        row.value = entry.model_dump_json().encode()
+
+
+def read_totals(session: Session, job: str, numbers: Iterable[int]) -> dict[int, RoundTotals]:
+    keys = {_totals_key(job, number): number for number in numbers}
+    rows = session.scalars(select(KeyValue).where(KeyValue.name.in_(keys)))
+    return {keys[row.name]: RoundTotals.model_validate_json(row.value) for row in rows}
+
+
+def remove_totals(session: Session, job: str, numbers: Iterable[int]) -> None:
+    session.execute(delete(KeyValue).where(KeyValue.name.in_([_totals_key(job, number) for number in numbers])))

@@ -15,8 +15,7 @@ from sqlalchemy import Connection, inspect, text
 
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
-from bitfleet.aggregator.storage.secret_files import SERVER_KEY
-from bitfleet.aggregator.storage.state_dir import StateDirError
+from bitfleet.aggregator.storage.state_dir import SERVER_KEY, StateDirError
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import KeyValue
 from bitfleet.common.files.writing import write_atomic

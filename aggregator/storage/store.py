@@ -18,9 +18,8 @@ from sqlalchemy.orm import LoaderCriteriaOption, ORMExecuteState, Session, sessi
 
 from bitfleet.aggregator.errors import storage_failure
 from bitfleet.aggregator.storage import history
-from bitfleet.aggregator.storage.databases.base import Database, StoreError
-from bitfleet.aggregator.storage.databases.postgres import Postgres
-from bitfleet.aggregator.storage.databases.sqlite import SqliteFile
+from bitfleet.aggregator.storage.database import Database, SqliteFile, StoreError
+from bitfleet.aggregator.storage.postgres import Postgres
 from bitfleet.aggregator.storage.tables import BOOT, SCHEMA, UPGRADED, Base, Device, InJob, KeyValue, Model, NamedInJob
 
 T = TypeVar("T")

@@ -26,7 +26,7 @@ from support.servers.programs import needs_mosquitto
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.server.service import Service, open_service
-from bitfleet.aggregator.transport.keyring import REVOKED, Keyring
+from bitfleet.aggregator.transport.certificates import REVOKED, Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, Guard, open_broker, protocol_level
 from bitfleet.aggregator.transport.mqtt.presence import FleetNameTaken
 from bitfleet.aggregator.transport.mqtt.supervisor import Child, ChildError

@@ -8,7 +8,7 @@ import pytest
 
 from bitfleet.aggregator import config as aggregator_config
 from bitfleet.aggregator.config import load
-from bitfleet.aggregator.storage.secret_files import admin_token
+from bitfleet.aggregator.storage.state_dir import admin_token
 from bitfleet.common.files.remembered import MEMORY_FILE, Given, SettingsError, read_memory
 from bitfleet.common.text_files import MAX_SETTINGS_BYTES, NotText, text_of, toml_of
 from bitfleet.edge.settings.checks import ConfigError

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from bitfleet.aggregator.models import calibrating, quantizing
+from bitfleet.aggregator.storage import database
 from bitfleet.aggregator.storage.blobs import BlobReader
-from bitfleet.aggregator.storage.databases import sqlite
 from bitfleet.export.calibration import synthetic
 from bitfleet.protocol.costs import budget
 
@@ -63,6 +63,6 @@ def installed() -> Iterator[None]:
         patch.setattr(synthetic, "ENOUGH", 8)
         patch.setattr(quantizing, "Thread", _InlineThread)
         patch.setattr(calibrating, "quantize", _remembering_quantize())
-        patch.setattr(sqlite, "_writer", cache(sqlite._writer))  # the ORM compiles its writes for each engine
+        patch.setattr(database, "_writer", cache(database._writer))  # the ORM compiles its writes for each engine
         patch.setattr(budget, "AGENT_WAITING_S", 0.0)  # these devices wait for nothing, and send no telemetry to say so
         yield

@@ -18,8 +18,7 @@ from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
 from bitfleet.aggregator.storage.history import DAY_S
-from bitfleet.aggregator.storage.secret_files import admin_token
-from bitfleet.aggregator.storage.state_dir import read_endpoint
+from bitfleet.aggregator.storage.state_dir import admin_token, read_endpoint
 from bitfleet.aggregator.storage.tables import Certificate
 from bitfleet.protocol.wire.envelope import Stamp, seal
 from bitfleet.protocol.wire.messages import Decline, DeclineReason, Offer, Telemetry

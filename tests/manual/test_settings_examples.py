@@ -17,7 +17,7 @@ from support.inputs.foreign_networks import write_network
 from bitfleet.aggregator.commands.serve import JobOptions, ServiceOptions, overrides_of
 from bitfleet.aggregator.config import Config, load
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.health.recipients import recipients_of
+from bitfleet.aggregator.health.notifications import recipients_of
 from bitfleet.aggregator.jobs.pretrained.network import CONFIG, DEFAULT_CONFIG
 from bitfleet.aggregator.models import initial_model
 from bitfleet.aggregator.server.service import open_service

@@ -17,7 +17,11 @@ pytestmark = pytest.mark.quick
 ROOT = Path(__file__).parents[2]
 SENTENCE = re.compile(r"[A-Za-z]{2,} [A-Za-z]")
 SEARCHES = {"startswith", "endswith", "contains", "like", "in_", "not_in", "find", "index"}
-READ_OTHERS_WORDS = ("aggregator/storage/migrations", "aggregator/storage/databases")
+READ_OTHERS_WORDS = (
+    "aggregator/storage/migrations",
+    "aggregator/storage/database.py",
+    "aggregator/storage/postgres.py",
+)
 """They read the notes of earlier releases, and the errors of databases."""
 STORED = {
     closing.WENT_OFFLINE: "went offline",

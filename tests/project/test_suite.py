@@ -51,7 +51,7 @@ def test_long(case): time.sleep(0.2)
 """
 COSTLY = """
 import time, pytest, sqlalchemy
-from bitfleet.aggregator.storage.databases import sqlite
+from bitfleet.aggregator.storage import database as sqlite
 from support.fleets import statements
 from support.plugins import budget
 

@@ -13,10 +13,9 @@ from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.inherited import ASSUMED_PICTURES, encode_rows
 from bitfleet.aggregator.scheduler.ladder import collected_sums
-from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage import entries, stored_models, stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import _START_CLASSIFIERS, _START_TRAINING, NextNetwork, _StoredStart
-from bitfleet.aggregator.storage.job_state import stored_models, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.export.card_facts import PRETRAINED

@@ -19,10 +19,9 @@ from bitfleet.aggregator.planner import runs
 from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.tasks import mark_missed
-from bitfleet.aggregator.storage import columns, training_log
-from bitfleet.aggregator.storage.job_state import stored_tasks
-from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
+from bitfleet.aggregator.storage import columns, history, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.tables import (
     BaseStep,
     Device,
@@ -76,7 +75,7 @@ def prune(context: JobContext, newest: int) -> None:
     if numbers or models:
         with context.store.transaction() as session:
             _delete_rounds(session, numbers)
-            training_log.remove(session, context.name, numbers)
+            history.remove_totals(session, context.name, numbers)
             session.execute(delete(Export).where(Export.version.in_(models)))
             session.execute(delete(Model).where(Model.version.in_(models)))
 

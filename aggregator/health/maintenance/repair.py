@@ -31,8 +31,8 @@ from bitfleet.aggregator.health.maintenance.retention import FileKind
 from bitfleet.aggregator.models import backbone, exports, initial_model, quantizing, versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler.ladder import candidates, forgetting, stages
+from bitfleet.aggregator.storage import stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.tables import MASKED, DeviceSums, Export, Model
 from bitfleet.export.errors import ExportError
 

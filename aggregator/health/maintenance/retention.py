@@ -22,21 +22,24 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
+from sqlalchemy import delete, select
+
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.health.maintenance import pruning
 from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, versions
 from bitfleet.aggregator.rounds import leaves
 from bitfleet.aggregator.rounds.paths import may_wait
-from bitfleet.aggregator.scheduler.ladder import fine_tuning, forgetting
+from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, forgetting
 from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round, terms_of
-from bitfleet.aggregator.storage.blobs import BlobReader, Blobs
-from bitfleet.aggregator.storage.disk_space import MB
+from bitfleet.aggregator.storage import stored_models, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.blobs import MB, BlobReader, Blobs
+from bitfleet.aggregator.storage.entries import _Withdrawal
 from bitfleet.aggregator.storage.identity import REPAIR_ANYWAY
-from bitfleet.aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
     FINISHED,
+    BaseStep,
     Model,
     Round,
     Task,
@@ -129,8 +132,10 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
     count = fleet.keep.rounds or None
     past = list[tuple[float, Files]]()
     with fleet.store.of(None).reading() as session:
-        staying = dict.fromkeys(_without_withheld(session, stored_digests.of_running_models(session)), FileKind.EXPORT)
-        staying |= dict.fromkeys(stored_digests.of_agents(session), FileKind.AGENT)
+        staying = dict.fromkeys(
+            _without_withheld(session, stored_models.files_of_running_models(session)), FileKind.EXPORT
+        )
+        staying |= dict.fromkeys(stored_models.files_of_agents(session), FileKind.AGENT)
         for job in _each_job(session):
             recent = stored_models.newest_versions(session, count, only_released=True)
             past += _past(session, recent, count)
@@ -152,7 +157,7 @@ def all_in_use(fleet: FleetContext) -> Files:
     lasting = {FileKind.MODEL, FileKind.EXPORT, FileKind.AGENT}
     files = {digest: kind for digest, kind in _needed(fleet).items() if digest and kind in lasting}
     with fleet.store.of(None).reading() as session:
-        intact = stored_digests.of_sums(session, only_intact=True)
+        intact = stored_models.files_of_sums(session, only_intact=True)
         return _with_bases(fleet.blobs, files) | dict.fromkeys(intact, FileKind.UPDATE)
 
 
@@ -165,7 +170,7 @@ def _each_job(session: JobSession) -> Iterator[str]:
 
 def _needed(fleet: FleetContext) -> Files:
     with fleet.store.of(None).reading() as session:
-        found = dict.fromkeys(stored_digests.of_agents(session), FileKind.AGENT)
+        found = dict.fromkeys(stored_models.files_of_agents(session), FileKind.AGENT)
         for job in _each_job(session):
             found |= in_use(session, fleet.jobs.get(job))
     return found
@@ -183,8 +188,8 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
     Looking for a fall in accuracy takes a third of the time. A caller that keeps all released versions can skip that.
     """
     found = dict.fromkeys(base_models.awaited(session), FileKind.BASE)
-    found |= dict.fromkeys(stored_digests.of_sums(session), FileKind.UPDATE)
-    found |= dict.fromkeys(stored_digests.of_quantized(session), FileKind.MODEL)
+    found |= dict.fromkeys(stored_models.files_of_sums(session), FileKind.UPDATE)
+    found |= dict.fromkeys(stored_models.files_of_quantized(session), FileKind.MODEL)
     released = stored_models.newest_versions(session, 2, only_released=True)  # newer ones may all be candidates
     models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
     models = [model for model in models if not forgotten.is_withheld(session, model)]
@@ -197,7 +202,9 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
         found |= {file.digest: FileKind.EXPORT for file in tried if file is not None}
         trained = (session.get(Round, model.version) for model in models if not model.backbone)
         found |= {terms_of(row).start: FileKind.MODEL for row in trained if row}  # for the next round's steps
-    found |= dict.fromkeys(stored_digests.of_memories(session, {model.version for model in models}), FileKind.MEMORY)
+    found |= dict.fromkeys(
+        stored_models.files_of_memories(session, {model.version for model in models}), FileKind.MEMORY
+    )
     late_scores = stored_tasks.late_scores(session)
     if (
         context is not None
@@ -213,7 +220,7 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
         found = dict.fromkeys(fetched, FileKind.MODEL) | found
     if (training := fine_tuning.under_way(session)) is not None:
         found[terms_of(training).start] = FileKind.MODEL
-        of_training = stored_digests.of_updates(session, stored_rounds.with_pauses(session, training))
+        of_training = stored_models.files_of_updates(session, stored_rounds.with_pauses(session, training))
         found |= dict.fromkeys(of_training, FileKind.UPDATE)
     backbones = {model.backbone for model in models}
     found |= {digest: FileKind.UPDATE for scored, digest in late_scores if scored in backbones}
@@ -225,11 +232,11 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
             current.device_set: FileKind.UPDATE,
         }
         found[terms_of(current).start] = FileKind.MODEL
-        found |= dict.fromkeys(stored_digests.of_masks(session, current), FileKind.UPDATE)
-        bases = stored_digests.of_bases(session, current.number)
+        found |= dict.fromkeys(stored_models.files_of_masks(session, current), FileKind.UPDATE)
+        bases = stored_models.files_of_bases(session, current.number)
         found |= dict.fromkeys(_without_withheld(session, bases), FileKind.BASE)
         waiting = may_wait(context.job, current) if context else None
-        found |= dict.fromkeys(stored_digests.of_merge(session, current.number, waiting), FileKind.UPDATE)
+        found |= dict.fromkeys(stored_models.files_of_merge(session, current.number, waiting), FileKind.UPDATE)
         found |= dict.fromkeys(leaves.awaiting_merge(session, current.number), FileKind.UPDATE)
     return found
 
@@ -240,7 +247,7 @@ def _without_withheld(session: JobSession, digests: Iterable[str]) -> list[str]:
 
 def _with_exports(session: JobSession, models: Sequence[Model]) -> Iterator[tuple[float, Files]]:
     """Yield the time and files of each model. A model and its exports are only useful together."""
-    exports = stored_digests.of_exports(session, {model.version for model in models})
+    exports = stored_models.files_of_exports(session, {model.version for model in models})
     for model in models:
         yield (
             model.made_at,
@@ -302,3 +309,73 @@ def describe_remedy(blobs: Blobs) -> str:
 
 def _confirmation(blobs: Blobs) -> Path:
     return blobs.folder.parent / REPAIR_ANYWAY
+
+
+# --- erasing what was fine-tuned on deleted pictures that have not returned (`forgetting.keep_backbones`) ---
+# Its rounds are withdrawn, as by a reset. Its files are deleted, however many old versions the settings keep.
+
+
+def erase_expired(context: JobContext) -> None:
+    """Erase the fine-tuning from before each withdrawal whose day is over."""
+    with context.store.reading() as session:
+        withdrawals = forgetting.withdrawals(session)
+    for withdrawal in withdrawals:
+        last = rounds.newest(context)
+        is_complete = last is not None and withdrawal.version <= last.number  # a crash may have interrupted it
+        if is_complete and withdrawal.until <= context.fleet.clock() and not context.fleet.blobs.awaited:
+            _erase(context, withdrawal)
+
+
+def _erase(context: JobContext, withdrawal: _Withdrawal) -> None:
+    """The withdrawal ends last, so a crash or a running backup only delays this."""
+    blobs = context.fleet.blobs
+    with context.store.transaction() as session:
+        numbers = _unused_tuning(session, withdrawal)
+        stored_rounds.withdraw_tuning(session, numbers)
+        candidates.forget_others(session)
+    needed = all_in_use(context.fleet)
+    with context.store.reading() as session:
+        digests = _files_of_tuning(session, numbers) - needed.keys()
+    files = [digest for digest in digests if digest and blobs.file(digest).exists()]
+    if files and not _remove_erased(blobs, files):
+        return
+    with context.store.transaction() as session:
+        session.execute(delete(BaseStep).where(BaseStep.round.in_(numbers)))
+        forgetting.end_withdrawal(session, withdrawal)
+
+
+def _remove_erased(blobs: Blobs, files: Collection[str]) -> bool:
+    """Return False if a backup is reading the files. One that cannot be deleted must not block rounds."""
+    try:
+        removed, _ = blobs.remove(files)
+    except OSError as error:
+        log.warning("layers that were fine-tuned on deleted pictures cannot be erased: %s", error)
+        return True
+    if removed:
+        log.info("the deleted pictures have not returned within a day, so their fine-tuned layers are erased")
+    return bool(removed)
+
+
+def _unused_tuning(session: JobSession, withdrawal: _Withdrawal) -> set[int]:
+    """List the rounds of fine-tuning before a withdrawal, except those of layers that an operator has restored."""
+    kept_longer = (row for row in forgetting.kept_backbones(session) if row.version not in withdrawal.kept)
+    in_use = [*versions.released(session).values(), *versions.candidates(session), *kept_longer]
+    earlier = {number for number in stored_rounds.tuning_numbers(session, None) if number < withdrawal.version}
+    return earlier.difference(*(row.trained_in for row in in_use))
+
+
+def _files_of_tuning(session: JobSession, numbers: Collection[int]) -> set[str]:
+    """List the files of these rounds of fine-tuning, and of all versions and rounds that descend from them."""
+    models = stored_models.newest_versions(session, None)
+    tuned = {row.version: row for row in models if any(number in numbers for number in row.trained_in)}
+    digests = {digest for row in tuned.values() for digest in row.files}
+    exports = stored_models.files_of_exports(session, tuned.keys())
+    digests.update(digest for version in tuned for digest in exports[version])
+    for row in session.scalars(select(Round).where(Round.number.in_(numbers) | Round.base_version.in_(tuned))):
+        digests |= {row.candidate, row.memory, terms_of(row).start}
+    for step in session.scalars(select(BaseStep).where(BaseStep.round.in_(numbers))):
+        digests |= {step.digest, step.state}
+    digests.update(session.scalars(select(Task.base).where(Task.round.in_(numbers))))
+    digests.update(stored_models.files_of_updates(session, numbers))
+    digests.update(total.digest for total in stored_tasks.leaf_sums(session, tuple(numbers)))
+    return digests

@@ -22,8 +22,7 @@ from bitfleet.aggregator.rounds.kinds.solve import FeatureTotal, Solve
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, wanted_sums
 from bitfleet.aggregator.scheduler.tasks import offer_of, tasks_of, terms_of
 from bitfleet.aggregator.scheduler.view import Due, FleetView, Part, Rejection, Step
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
+from bitfleet.aggregator.storage import entries, stored_rounds, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
 from bitfleet.common.number_formats import plural

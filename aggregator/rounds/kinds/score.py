@@ -29,8 +29,7 @@ from bitfleet.aggregator.scheduler.ladder import budgeted, candidates, fine_tuni
 from bitfleet.aggregator.scheduler.ladder.flipping import plan_of
 from bitfleet.aggregator.scheduler.tasks import Work, mark_missed, tasks_of, terms_of, was_put_off
 from bitfleet.aggregator.scheduler.view import FleetView, Part, Rejection, Step
-from bitfleet.aggregator.storage import columns, training_log
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
+from bitfleet.aggregator.storage import columns, history, stored_devices, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms
@@ -209,7 +208,7 @@ def _log_result(session: JobSession, candidate: Model, outcome: Outcome) -> None
     of_baseline, of_candidate = validation.paired_scores(session, candidate, baseline)
     before, pictures_before = scores.on_validation(of_baseline)
     after, pictures = scores.on_validation(of_candidate)
-    with training_log.changing(session, candidate.job, candidate.trained_in[-1]) as entry:
+    with history.changing_totals(session, candidate.job, candidate.trained_in[-1]) as entry:
         entry.results[candidate.rung] = Validation(
             rung=candidate.rung,
             outcome=outcome.value,

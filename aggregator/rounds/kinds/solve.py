@@ -44,8 +44,8 @@ from bitfleet.aggregator.scheduler.ladder.label_check import Combine, Trusted
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import WAIT_S
 from bitfleet.aggregator.scheduler.tasks import Work, terms_of, was_put_off
 from bitfleet.aggregator.scheduler.view import Due, FleetView, Part, Rejection, Step
+from bitfleet.aggregator.storage import stored_sums, stored_tasks
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.job_state import stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms

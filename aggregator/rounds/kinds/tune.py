@@ -37,8 +37,7 @@ from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning
 from bitfleet.aggregator.scheduler.ladder.flipping import plan_of
 from bitfleet.aggregator.scheduler.tasks import Coding, Work, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView, Rejection, Step
-from bitfleet.aggregator.storage import columns
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage import columns, stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Update
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms

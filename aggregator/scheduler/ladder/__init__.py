@@ -13,7 +13,7 @@ from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder import requests, stages
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds
+from bitfleet.aggregator.storage import stored_devices, stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.devices.failures import decline_detail
+from bitfleet.aggregator.devices import decline_detail
 from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models import quantizing, versions
 from bitfleet.aggregator.planner import capabilities
@@ -13,9 +13,9 @@ from bitfleet.aggregator.planner.waits import NAMED, Wait, Why
 from bitfleet.aggregator.scheduler import ladder, tasks
 from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, requests, stages
 from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
-from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.tables import FINISHED, Round, RoundCode
 
 _WORK: Final[dict[str, Why]] = {

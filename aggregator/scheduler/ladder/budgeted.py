@@ -19,7 +19,7 @@ from bitfleet.aggregator.planner.versions.urgency import BudgetedDevice, Target,
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import collected_sums
 from bitfleet.aggregator.scheduler.tasks import Work
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_sums
+from bitfleet.aggregator.storage import stored_devices, stored_models, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.protocol.model.rungs import needs_training, parse_rung

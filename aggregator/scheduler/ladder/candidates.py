@@ -22,8 +22,7 @@ from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import fine_tuning, stages
 from bitfleet.aggregator.scheduler.tasks import announce_state, committed, terms_of
 from bitfleet.aggregator.scheduler.view import Rejection
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.job_state import stored_models, stored_rounds
+from bitfleet.aggregator.storage import entries, stored_models, stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundCode, RoundState
 from bitfleet.aggregator.transport.leaves.messages import ModelFile

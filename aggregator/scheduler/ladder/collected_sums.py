@@ -17,10 +17,9 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.versions.freshness import Freshness, Inputs, Present, assess
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.tasks import Work, offer_of
-from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage import entries, stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import _ACCEPTED_LABELS
-from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Task, Update

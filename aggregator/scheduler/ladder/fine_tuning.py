@@ -20,10 +20,10 @@ from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import balance, ladder
 from bitfleet.aggregator.scheduler.tasks import cancel, offer_of, post_offer, seed_of, terms_of, was_put_off
 from bitfleet.aggregator.scheduler.view import Rejection
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
-from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, RoundState, Task
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms, TrainingProgress
 from bitfleet.protocol import networks

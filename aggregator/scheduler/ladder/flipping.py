@@ -19,9 +19,8 @@ from bitfleet.aggregator.planner.versions.freshness import has_other_flips
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums
 from bitfleet.aggregator.scheduler.tasks import Work
-from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage import entries, stored_devices, stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
 from bitfleet.protocol.classifier import flips

@@ -15,23 +15,15 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, stages
 from bitfleet.aggregator.scheduler.tasks import newest_round
-from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage import entries, stored_devices, stored_models, stored_rounds, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.entries import _WITHDRAWALS, _Withdrawal
-from bitfleet.aggregator.storage.job_state import (
-    stored_devices,
-    stored_digests,
-    stored_models,
-    stored_rounds,
-    stored_sums,
-    stored_tasks,
-)
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, Model, RoundCode
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
 
 # --- fine-tuned backbones outlast their withdrawn model by a day: pictures are often deleted and copied in again ---
 # No device is offered one meanwhile. If the pictures return, `aggregator.rounds.rollback` makes each a candidate of
-# its rung. Otherwise `aggregator.health.maintenance.erasing` removes them.
+# its rung. Otherwise `aggregator.health.maintenance.retention` removes them.
 
 KEPT_S: Final = 86_400.0
 """Long enough to copy or sort pictures overnight. `docs/concepts/privacy.md` promises that it is no longer."""
@@ -124,9 +116,9 @@ def delete_sums(session: JobSession, context: JobContext, member: Device) -> int
     session.enter(None)
     rows = stored_sums.of_sender(session, member.id)
     if rows:
-        used_before = stored_digests.of_sums(session)
+        used_before = stored_models.files_of_sums(session)
         stored_sums.delete_of_sender(session, member.id)
-        unused = used_before - stored_digests.of_sums(session)
+        unused = used_before - stored_models.files_of_sums(session)
         context.fleet.blobs.remove(digest for digest in unused if digest in context.fleet.blobs)
         if context.fleet.root is None:
             _solve_again(session, context.fleet, {row.job for row in rows})

@@ -22,9 +22,9 @@ from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import collected_sums, flipping
 from bitfleet.aggregator.scheduler.view import Part
+from bitfleet.aggregator.storage import stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import _ACCEPTED_LABELS, _OBJECTIONS
-from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import DeviceSums, Model
 from bitfleet.protocol.classifier import feature_sums

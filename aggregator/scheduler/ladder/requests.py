@@ -13,8 +13,7 @@ from bitfleet.aggregator.models import quantizing
 from bitfleet.aggregator.models.export_order import integer_bits, parse_possible, rungs_at_precision
 from bitfleet.aggregator.planner import budgets, capabilities
 from bitfleet.aggregator.planner.rungs.options import memory_bytes
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage import entries, stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.spelling import spell

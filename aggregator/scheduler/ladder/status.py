@@ -32,8 +32,8 @@ from bitfleet.aggregator.scheduler.ladder.flipping import plan_of
 from bitfleet.aggregator.scheduler.ladder.label_check import coverage_without_substitutes
 from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView
+from bitfleet.aggregator.storage import stored_devices, stored_sums
 from bitfleet.aggregator.storage.entries import _START_RUNG
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model
 from bitfleet.export.card_facts import FLEET_AGE

@@ -14,8 +14,7 @@ from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.scheduler import balance, ladder
 from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums
 from bitfleet.aggregator.scheduler.view import Part
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage import entries, stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.protocol.classifier import feature_sums, model_labelled

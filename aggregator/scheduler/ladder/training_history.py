@@ -22,11 +22,10 @@ from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import fine_tuning
 from bitfleet.aggregator.scheduler.tasks import terms_of
-from bitfleet.aggregator.storage import training_log
-from bitfleet.aggregator.storage.job_state import stored_models, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage import history, stored_models, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.history import RoundTotals
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
-from bitfleet.aggregator.storage.training_log import Entry
 from bitfleet.protocol.classifier.gain import Change, judge_change
 
 MOST: Final = 10
@@ -64,7 +63,7 @@ def recent(session: JobSession, context: JobContext) -> list[TrainingView]:
         return []
     _add_validation(session, found)
     numbers = [row.number for each in found for row in (*each.tuning, *each.validating)]
-    log = training_log.read(session, context.name, numbers)
+    log = history.read_totals(session, context.name, numbers)
     of_leaves = stored_tasks.merged_leaf_sums(session, numbers)
     models = [*versions.released(session).values(), *_active_candidates(session, context)]
     views = [
@@ -138,7 +137,7 @@ def _state(training: _Rounds, current: Round | None, models: Sequence[Model]) ->
 def _view(
     training: _Rounds,
     state: TrainingState,
-    log: Mapping[int, Entry],
+    log: Mapping[int, RoundTotals],
     of_leaves: Sequence[LeafSum],
     complete: Callable[[Validation], TrainingResult],
 ) -> TrainingView:
@@ -189,16 +188,18 @@ def _accuracies(
     return evaluation.accuracy_of(session, context, baseline), evaluation.accuracy_of(session, context, result)
 
 
-def _loss(training: _Rounds, merging: Round, log: Mapping[int, Entry], of_leaves: Sequence[LeafSum]) -> float | None:
+def _loss(
+    training: _Rounds, merging: Round, log: Mapping[int, RoundTotals], of_leaves: Sequence[LeafSum]
+) -> float | None:
     step = _step_of(merging)
     parts = [log[row.number] for row in training.tuning if row.number in log and _step_of(row) == step]
     merged = (each for each in of_leaves if each.merged == merging.number and each.loss)  # 0 after a pause
-    parts += [Entry(samples=each.samples, loss_sum=each.samples * each.loss) for each in merged]
+    parts += [RoundTotals(samples=each.samples, loss_sum=each.samples * each.loss) for each in merged]
     samples = sum(each.samples for each in parts)
     return sum(each.loss_sum for each in parts) / samples if samples else None
 
 
-def _cost(entries: Sequence[Entry]) -> TrainingCost:
+def _cost(entries: Sequence[RoundTotals]) -> TrainingCost:
     return TrainingCost(
         energy_mj=sum(each.energy_mj for each in entries),
         energy_source="modelled" if any(each.is_modelled for each in entries) else "measured",

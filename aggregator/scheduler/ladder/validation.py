@@ -14,7 +14,7 @@ from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import budgeted, fine_tuning, stages, wanted_sums
 from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.view import FleetView
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_sums, stored_tasks
+from bitfleet.aggregator.storage import stored_devices, stored_models, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
 from bitfleet.aggregator.transport.leaves.peers import AWAY_S

@@ -18,10 +18,10 @@ from bitfleet.aggregator.scheduler import tasks
 from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums, flipping, label_check, stages
 from bitfleet.aggregator.scheduler.ladder.collected_sums import NO_SUMS
 from bitfleet.aggregator.scheduler.view import FleetView
+from bitfleet.aggregator.storage import stored_devices, stored_rounds, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.entries import _START_CLASSIFIERS
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
-from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.aggregator.transport.leaves.peers import AWAY_S
 from bitfleet.protocol.classifier import feature_sums

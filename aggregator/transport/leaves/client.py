@@ -15,8 +15,8 @@ from bitfleet.aggregator.errors import AggregatorError, CommandRefused, Fault
 from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage.blobs import Blobs
-from bitfleet.aggregator.storage.secret_files import read_or_create
-from bitfleet.aggregator.transport.leaves import passes
+from bitfleet.aggregator.storage.state_dir import read_or_create
+from bitfleet.aggregator.transport.leaves import peers
 from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError, Invitation, described
 from bitfleet.aggregator.transport.leaves.messages import JobState, LeafReport, ModelFile, SumNote
 from bitfleet.aggregator.transport.leaves.peers import Peers
@@ -154,9 +154,9 @@ class RootClient(Peers):
     def admit(self, written: str, method: str, target: str) -> Actor:
         """Verify a pass and return its user; raise PassRefused if it is invalid."""
         if not self._root_key.exists():
-            raise passes.PassRefused("this leaf has not heard from its root aggregator yet")
-        request = passes.Request(self.name, method, target)
-        actor = passes.read(written, VerifyKey(self._root_key.read_bytes()), request, self._exchange.now)
+            raise peers.PassRefused("this leaf has not heard from its root aggregator yet")
+        request = peers.PassedRequest(self.name, method, target)
+        actor = peers.read_pass(written, VerifyKey(self._root_key.read_bytes()), request, self._exchange.now)
         self._vouched[actor.name] = actor.role, time.monotonic()
         return actor
 

@@ -39,7 +39,7 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.exc import ArgumentError, DBAPIError, ProgrammingError
 
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.storage.databases.postgres import DRIVER, engine_of, parse, shares_sessions
+from bitfleet.aggregator.storage.postgres import DRIVER, engine_of, parse, shares_sessions
 from bitfleet.aggregator.transport.leaves.messages import FORMAT, JOB_STATE, LEAF_REPORT, JobState, LeafReport, SumNote
 from bitfleet.common.entry import how_to_install
 

@@ -155,7 +155,7 @@ class JobState:
         settings: all of the job's settings.
         classes: the fields of its `ClassList`; empty until the classes are decided.
         versions: the latest version and the latest one with files, in ascending order.
-        root_key: the root's public key in hex, for verifying passes (`aggregator.transport.leaves.passes`).
+        root_key: the root's public key in hex, for verifying passes (`aggregator.transport.leaves.peers`).
         rungs, trials: the released versions of lower rungs, and the candidates.
         training: the `first_round` of the training round that is open or paused; 0 for none.
         stops_training: whether the unfinished tasks of that round are cancelled.

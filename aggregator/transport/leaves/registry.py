@@ -15,7 +15,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from bitfleet.aggregator.errors import sentence
 from bitfleet.aggregator.roles import Actor
 from bitfleet.aggregator.storage.blobs import Blobs
-from bitfleet.aggregator.transport.leaves import passes
+from bitfleet.aggregator.transport.leaves import peers
 from bitfleet.aggregator.transport.leaves.exchange import Exchange, Invitation, described
 from bitfleet.aggregator.transport.leaves.messages import SUM_NOTE, JobState, SumNote
 from bitfleet.aggregator.transport.leaves.peers import Leaf, NoLeaf, Peers
@@ -95,9 +95,9 @@ class Leaves(Peers):
             time.sleep(0.2)
         return leaf.report.address, join_token(secret, leaf.report.authority)
 
-    def write_pass(self, actor: Actor, request: passes.Request) -> str:
+    def write_pass(self, actor: Actor, request: peers.PassedRequest) -> str:
         """Sign a pass for a request that the root has already authorized."""
-        return passes.write(self._key, actor, request, self._exchange.now)
+        return peers.write_pass(self._key, actor, request, self._exchange.now)
 
     def forget(self, name: str) -> None:
         self._exchange.forget_leaf(name)

@@ -17,7 +17,7 @@ from urllib.parse import quote, urlsplit
 
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.transport.keyring import REVOKED, SERVER, Keyring
+from bitfleet.aggregator.transport.certificates import REVOKED, SERVER, Keyring
 from bitfleet.aggregator.transport.mqtt.logins import GUEST, Login, Logins, protocol_topics
 from bitfleet.aggregator.transport.mqtt.supervisor import Child, ChildError
 from bitfleet.common.files.writing import write_atomic

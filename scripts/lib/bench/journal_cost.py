@@ -20,7 +20,7 @@ from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.server import handlers
-from bitfleet.aggregator.server.inbox import BATCH
+from bitfleet.aggregator.server.messaging import BATCH
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.messages import Message, Need, Offer, Receipt

@@ -22,7 +22,7 @@ from sqlalchemy import select
 
 from bitfleet.aggregator.ports import quiet_port
 from bitfleet.aggregator.scheduler.tasks import newest_round
-from bitfleet.aggregator.storage.databases.base import StoreError
+from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import Model

@@ -30,8 +30,7 @@ from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.commands.devices import device_table
 from bitfleet.aggregator.commands.fleet import _problems
 from bitfleet.aggregator.commands.models import download_newest
-from bitfleet.aggregator.storage.secret_files import admin_token
-from bitfleet.aggregator.storage.state_dir import Endpoint, write_endpoint
+from bitfleet.aggregator.storage.state_dir import Endpoint, admin_token, write_endpoint
 from bitfleet.aggregator.storage.tables import Bundle, Device
 from bitfleet.common.number_formats import size
 from bitfleet.common.spelling import spell

@@ -16,8 +16,7 @@ from support.inputs.bundles import small_bundle
 from typer.testing import CliRunner
 
 from bitfleet.aggregator.members import joining
-from bitfleet.aggregator.storage.secret_files import admin_token
-from bitfleet.aggregator.storage.state_dir import Endpoint, write_endpoint
+from bitfleet.aggregator.storage.state_dir import Endpoint, admin_token, write_endpoint
 
 ZONE = "Europe/Berlin"
 

@@ -26,7 +26,7 @@ from support.servers.nginx import PREFIX, proxied
 from bitfleet.aggregator.api.users import WRONG_AT_MOST
 from bitfleet.aggregator.dashboard.overview import AWAITED
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import Keyring
 
 pytestmark = pytest.mark.processes
 MAX_CLICKS = 4

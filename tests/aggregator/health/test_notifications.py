@@ -26,10 +26,9 @@ from typer.testing import CliRunner
 from bitfleet.aggregator.config import load_notify, read_file
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.health import notifications
-from bitfleet.aggregator.health.notifications import FILE, Notifier
-from bitfleet.aggregator.health.recipients import Notification, NotificationError, recipients_of
+from bitfleet.aggregator.health.notifications import FILE, Notification, NotificationError, Notifier, recipients_of
 from bitfleet.aggregator.storage.tables import Pause
-from bitfleet.aggregator.transport.authority import Authority, private_key
+from bitfleet.aggregator.transport.certificates import Authority, private_key
 from bitfleet.protocol.wire.messages import Fault, Status
 
 pytestmark = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")  # Apprise imports it

@@ -17,7 +17,7 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.jobs import defaults
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import kinds
-from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Export, LeafSum, Model, Round, Update
 from bitfleet.edge.agent.voting import masked_vote, vote
 from bitfleet.export.weights import Weights, weights_file

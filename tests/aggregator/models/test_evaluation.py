@@ -16,7 +16,7 @@ from bitfleet.aggregator.api import fleet_commands, gains
 from bitfleet.aggregator.models import evaluation, ratings
 from bitfleet.aggregator.models.classes import change_class, settle
 from bitfleet.aggregator.models.evaluation import Evaluation
-from bitfleet.aggregator.server import home_assistant, leaf_report
+from bitfleet.aggregator.server import assembly, home_assistant
 from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
 from bitfleet.aggregator.transport.leaves.messages import LEAF_REPORT
@@ -207,7 +207,7 @@ def test_a_root_counts_the_devices_of_its_leaves(fleet: Fleet, open_fleet: Opene
     judges(a, 1, {("cup", "cup"): 9, ("cup", "bowl"): 1})
     judges(b, 1, {("cup", "cup"): 10, ("plate", "plate"): 4})
     fleet.shared.peers = Leaves(None, fleet.shared.blobs, {}, lambda *_: None, SERVER_KEY)
-    fleet.shared.peers._known = {"north": Leaf("north", 0.0, leaf_report.report(leaf.shared, "", 1, ""))}
+    fleet.shared.peers._known = {"north": Leaf("north", 0.0, assembly.leaf_report(leaf.shared, "", 1, ""))}
     found = newest(fleet)
     assert (found.devices, found.accuracy.right, found.accuracy.pictures) == (2, 23, 24)
 
@@ -318,7 +318,7 @@ def test_a_root_adds_the_gains_at_its_leaves(fleet: Fleet, open_fleet: Opener) -
     leaf = with_versions(open_fleet)
     reports_gain(fleet.devices["first"], {"alone": 40, "fleet": 60})
     reports_gain(leaf.devices["first"], {"alone": 50, "fleet": 80})
-    report = LEAF_REPORT.validate_json(LEAF_REPORT.dump_json(leaf_report.report(leaf.shared, "", 1, "")))
+    report = LEAF_REPORT.validate_json(LEAF_REPORT.dump_json(assembly.leaf_report(leaf.shared, "", 1, "")))
     fleet.shared.peers = Leaves(None, fleet.shared.blobs, {}, lambda *_: None, SERVER_KEY)
     fleet.shared.peers._known = {"north": Leaf("north", 0.0, report)}
     with fleet.context.store.reading() as session:

@@ -18,7 +18,7 @@ from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 from bitfleet.aggregator.models import exports
 from bitfleet.aggregator.models.export_set import Handout, HandoutError, Selection, hand_out
 from bitfleet.aggregator.storage.blobs import BlobReader
-from bitfleet.aggregator.storage.databases.base import StoreError
+from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Device, Export, Model, Round, RoundState

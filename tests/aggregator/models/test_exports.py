@@ -14,7 +14,7 @@ from bitfleet.aggregator.api.models import model_views
 from bitfleet.aggregator.context import SYNTHETIC_PICTURES, HoldOut
 from bitfleet.aggregator.models import exports
 from bitfleet.aggregator.storage import outbox
-from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model
 from bitfleet.export.errors import CheckFailed, ExportError

@@ -12,7 +12,7 @@ from support.inputs.plugins import registered
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator import health, rounds
-from bitfleet.aggregator.server import plugin_calls
+from bitfleet.aggregator.server import service
 from bitfleet.aggregator.storage.tables import Pause, Round, RoundCode, RoundState
 from bitfleet.protocol import plugins
 from bitfleet.protocol.plugins import Kind, Plugin, PluginError
@@ -25,10 +25,10 @@ pytestmark = pytest.mark.scenario
 @pytest.fixture
 def may_return(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Limit all calls to no time at all. Those that hang wait for this event."""
-    monkeypatch.setattr(plugin_calls, "LIMITS_S", dict.fromkeys(Kind, 0.0))
-    monkeypatch.setattr(plugin_calls, "S_PER_VALUE", 0.0)
+    monkeypatch.setattr(service, "PLUGIN_LIMITS_S", dict.fromkeys(Kind, 0.0))
+    monkeypatch.setattr(service, "S_PER_VALUE", 0.0)
     event = threading.Event()
-    with plugins.supervised_by(plugin_calls.call_with_limit):
+    with plugins.supervised_by(service.call_with_limit):
         yield event
     event.set()
 
@@ -88,7 +88,7 @@ def test_a_codec_is_not_called_again_until_its_call_returns(may_return, monkeypa
             plugin.array("decode", (1,))
     may_return.set()
     eventually(lambda: not plugin.hang, "the call to return")
-    monkeypatch.setitem(plugin_calls.LIMITS_S, Kind.CODEC, PATIENCE_S)
+    monkeypatch.setitem(service.PLUGIN_LIMITS_S, Kind.CODEC, PATIENCE_S)
     with pytest.raises(PluginError, match="decode returned NoneType"):
         plugin.array("decode", (1,))
     assert len(calls) == 2

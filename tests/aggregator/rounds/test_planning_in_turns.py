@@ -17,7 +17,7 @@ from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.requests import cancel_rung_request, request_rung
 from bitfleet.aggregator.scheduler.trainers import has_enough_among_few
 from bitfleet.aggregator.server import job_loop
-from bitfleet.aggregator.server.stepping import Step
+from bitfleet.aggregator.server.job_loop import Step
 from bitfleet.aggregator.storage.tables import BaseStep, Device, Round, RoundCode, Task
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import Status

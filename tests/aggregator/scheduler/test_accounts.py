@@ -15,8 +15,7 @@ from bitfleet.aggregator.scheduler.energy_ledger import RecentSpending, recent_s
 from bitfleet.aggregator.server.home_assistant import state_of
 from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
-from bitfleet.aggregator.storage.secret_files import admin_token
-from bitfleet.aggregator.storage.state_dir import Endpoint, write_endpoint
+from bitfleet.aggregator.storage.state_dir import Endpoint, admin_token, write_endpoint
 from bitfleet.aggregator.storage.tables import Device, Energy
 from bitfleet.protocol.wire.messages import Telemetry
 from bitfleet.protocol.wire.spending import NOTHING, Spending

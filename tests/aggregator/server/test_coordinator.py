@@ -29,13 +29,11 @@ from bitfleet.aggregator.members.rollout_plan import Plan
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
-from bitfleet.aggregator.server.inbox import BATCH, PREFETCH_ABOVE
-from bitfleet.aggregator.server.job_loop import POLL_INTERVAL_S, JobLoop
-from bitfleet.aggregator.server.publisher import SEND_BATCH, Publisher
-from bitfleet.aggregator.server.stepping import step
+from bitfleet.aggregator.server.job_loop import POLL_INTERVAL_S, JobLoop, step
+from bitfleet.aggregator.server.messaging import BATCH, PREFETCH_ABOVE, SEND_BATCH, Publisher
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.blobs import Blobs
-from bitfleet.aggregator.storage.databases.base import is_disk_full
+from bitfleet.aggregator.storage.database import is_disk_full
 from bitfleet.aggregator.storage.tables import MAIN, Device, Outgoing, RefusalCount, Round, Trial
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.transport.mqtt.connection import Connection, Link, Received, Sent
@@ -127,7 +125,7 @@ def test_a_command_does_not_wait_for_a_whole_batch_of_slow_messages(
         for topic in topics:
             inbox.put(Received(topic, b"", acknowledge=partial(happened.append, f"acknowledged {topic}")))
 
-    monkeypatch.setattr("bitfleet.aggregator.server.inbox.MESSAGES_S", 0.0)
+    monkeypatch.setattr("bitfleet.aggregator.server.messaging.MESSAGES_S", 0.0)
     monkeypatch.setattr("bitfleet.aggregator.server.handlers.on_message", on_message)
     with coordinating(fleet, inbox) as coordinator:
         coordinator.commands.submit(flood)
@@ -286,8 +284,8 @@ def test_a_message_that_breaks_a_handler_is_logged_with_its_topic(
 CALLS = (
     "bitfleet.aggregator.server.handlers.add_chunk",
     "bitfleet.aggregator.server.handlers.prefetch",
-    "bitfleet.aggregator.server.publisher.Link.settle",
-    "bitfleet.aggregator.server.publisher.Link.publish",
+    "bitfleet.aggregator.server.messaging.Link.settle",
+    "bitfleet.aggregator.server.messaging.Link.publish",
     "bitfleet.aggregator.storage.outbox.pending",
     "bitfleet.aggregator.storage.store.Store.together",
     "bitfleet.aggregator.members.rollout.advance",
@@ -300,7 +298,7 @@ CALLS = (
 def test_no_failing_call_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every message is still acknowledged, since the broker limits the number of unacknowledged ones."""
     monkeypatch.setattr(Link, "connected", True)
-    monkeypatch.setattr("bitfleet.aggregator.server.housekeeping.INTERVAL_S", 0.0)
+    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.CHORES_EVERY_S", 0.0)
     monkeypatch.setattr("bitfleet.aggregator.server.job_loop.FIRST_PAUSE_S", 0.01)
     acknowledged: list[int] = []
     inbox: Queue[Any] = Queue()

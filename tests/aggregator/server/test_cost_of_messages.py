@@ -11,7 +11,7 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from bitfleet.aggregator.scheduler import balance
-from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage import stored_devices
 from bitfleet.aggregator.storage.tables import Base, Device, DeviceSums
 from bitfleet.protocol.classifier.held_out import Score, encode_score
 from bitfleet.protocol.wire.messages import Answers, Cost, EnergySource, Status, Telemetry

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bitfleet.aggregator.transport.duplicates import RECENT_S, Duplicates
+from bitfleet.aggregator.transport.mqtt.presence import DUPLICATE_RECENT_S, Duplicates
 from bitfleet.protocol.wire.envelope import Envelope, Stamp
 from bitfleet.protocol.wire.messages import Birth
 
@@ -35,4 +35,4 @@ def test_it_is_logged_once_and_forgotten_after_a_while(caplog: pytest.LogCapture
     assert caplog.text.count("device pi-1 waits for you: two devices use this name and key") == 1
     assert duplicates.recently("pi-1", 6.0)
     assert not duplicates.recently("pi-2", 6.0)
-    assert not duplicates.recently("pi-1", 5.0 + RECENT_S)
+    assert not duplicates.recently("pi-1", 5.0 + DUPLICATE_RECENT_S)

@@ -18,7 +18,7 @@ from support.servers.programs import needs_mosquitto
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.server.home_assistant import SENSORS
 from bitfleet.aggregator.server.service import open_service
-from bitfleet.aggregator.storage.secret_files import admin_token
+from bitfleet.aggregator.storage.state_dir import admin_token
 from bitfleet.aggregator.transport.mqtt.broker import GUEST_URL
 from bitfleet.protocol.wire.topics import Topics
 

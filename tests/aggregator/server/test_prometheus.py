@@ -21,8 +21,7 @@ from support.servers.programs import needs
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.server.metrics import Metrics
-from bitfleet.aggregator.transport.authority import AUTHORITY
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import AUTHORITY, Keyring
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux]
 HOST = "127.0.0.2"

@@ -30,9 +30,8 @@ from bitfleet.aggregator.models.initial_model import JobMismatch
 from bitfleet.aggregator.server import job_loop
 from bitfleet.aggregator.server.service import Service, _free_ports, load_hold_out, next_boot, open_service
 from bitfleet.aggregator.storage import state_dir
-from bitfleet.aggregator.storage.databases.base import StoreError
-from bitfleet.aggregator.storage.secret_files import admin_token
-from bitfleet.aggregator.storage.state_dir import StateDirError, locked
+from bitfleet.aggregator.storage.database import StoreError
+from bitfleet.aggregator.storage.state_dir import StateDirError, admin_token, locked
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.protocol.wire.envelope import open_envelope
 from bitfleet.protocol.wire.messages import RoundState, ServerState
@@ -432,7 +431,7 @@ def test_changed_test_pictures_are_noticed(tmp_path: Path, monkeypatch: pytest.M
         (folder / str(label)).mkdir(parents=True, exist_ok=True)
         Image.new("L", (8, 8), label).save(folder / str(label) / name)
 
-    monkeypatch.setattr("bitfleet.aggregator.server.hold_out_watch.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.server.hold_out.LOOK_EVERY_S", 0.01)
     folder = tmp_path / "test"
     for label in range(SHALLOW.classes):
         add_picture(label, "first.png")
@@ -449,7 +448,7 @@ def test_changed_test_pictures_are_noticed(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.processes
 def test_test_pictures_are_read_again_with_new_levels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bitfleet.aggregator.server.hold_out_watch.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.server.hold_out.LOOK_EVERY_S", 0.01)
     for label in range(SHALLOW.classes):
         (tmp_path / "test" / str(label)).mkdir(parents=True)
         Image.new("I;16", (8, 8), 800).save(tmp_path / "test" / str(label) / "dark.png")

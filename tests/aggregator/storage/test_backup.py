@@ -11,9 +11,8 @@ import pytest
 from support.fleets.fleet import JOB, Fleet, Opener
 
 from bitfleet.aggregator.models import test_pictures
-from bitfleet.aggregator.storage import secret_files
-from bitfleet.aggregator.storage.backup import back_up, restore
-from bitfleet.aggregator.storage.backup_contents import BackupError
+from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage.backup import BackupError, back_up, restore
 from bitfleet.aggregator.storage.tables import BOOT, KeyValue
 from bitfleet.common.files.remembered import MEMORY_FILE, Memory
 from bitfleet.datasets.trained_folds import TRAINED_FOLDS_FILE
@@ -28,7 +27,7 @@ def nobody(*_: int) -> None:
 def trained(open_fleet: Opener) -> Fleet:
     """A fleet that has committed a round and collects the next."""
     fleet = open_fleet(replace(JOB, rounds=3))
-    secret_files.server_key(fleet.folder)
+    state_dir.server_key(fleet.folder)
     fleet.connected("a")
     fleet.complete()
     return fleet
@@ -48,7 +47,7 @@ def test_a_fleet_continues_from_its_backup(trained: Fleet, archive: Path, tmp_pa
     assert trained.version() == 2
     restored = tmp_path / "restored"
     assert restore(archive, restored, nobody) > 3
-    assert secret_files.server_key(restored).public.raw == secret_files.server_key(trained.folder).public.raw
+    assert state_dir.server_key(restored).public.raw == state_dir.server_key(trained.folder).public.raw
     assert (restored / "server-key").stat().st_mode & 0o777 == 0o600
     trained.context.store.close()
     trained.folder = restored

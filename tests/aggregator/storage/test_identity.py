@@ -15,8 +15,7 @@ from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.identity import FLEET_ID, REPAIR_ANYWAY
-from bitfleet.aggregator.storage.secret_files import SERVER_KEY, server_key
-from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE, StateDirError
+from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE, SERVER_KEY, StateDirError, server_key
 from bitfleet.aggregator.storage.store import Store
 
 ENDLESS = replace(JOB, rounds=0)

@@ -18,7 +18,7 @@ from support.fleets.fleet import Fleet
 from support.inputs.schema_4 import DEVICES, released_database
 
 from bitfleet.aggregator.storage import migrations
-from bitfleet.aggregator.storage.databases.base import StoreError
+from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.history import FLEET
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store

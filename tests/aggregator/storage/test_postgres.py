@@ -24,8 +24,8 @@ from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage import history, migrations, state_dir
 from bitfleet.aggregator.storage.backup import back_up, restore
-from bitfleet.aggregator.storage.databases.base import StoreError
-from bitfleet.aggregator.storage.databases.postgres import Postgres
+from bitfleet.aggregator.storage.database import StoreError
+from bitfleet.aggregator.storage.postgres import Postgres
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, Base
 

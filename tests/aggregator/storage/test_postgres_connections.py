@@ -27,8 +27,8 @@ from bitfleet.aggregator import ports
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
 from bitfleet.aggregator.server.service import next_boot
-from bitfleet.aggregator.storage.databases.base import DatabaseTaken, StoreError
-from bitfleet.aggregator.storage.databases.postgres import ONE_WRITER, Postgres
+from bitfleet.aggregator.storage.database import DatabaseTaken, StoreError
+from bitfleet.aggregator.storage.postgres import ONE_WRITER, Postgres
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import KeyValue
 from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError, described
@@ -56,7 +56,7 @@ def server(port: int) -> Iterator[postgres.Server]:
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bitfleet.aggregator.storage.databases.postgres.LEAVING_S", 0.5)
+    monkeypatch.setattr("bitfleet.aggregator.storage.postgres.LEAVING_S", 0.5)
 
 
 @pytest.fixture

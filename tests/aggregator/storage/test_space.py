@@ -7,7 +7,7 @@ import pytest
 from support.fleets.fleet import Fleet, Opener
 
 from bitfleet.aggregator.api import summaries
-from bitfleet.aggregator.storage.disk_space import MB
+from bitfleet.aggregator.storage.blobs import MB
 
 
 def set_free(monkeypatch: pytest.MonkeyPatch, megabytes: int) -> None:

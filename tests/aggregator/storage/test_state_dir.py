@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 
 from bitfleet.aggregator.storage import state_dir
-from bitfleet.aggregator.storage.secret_files import SecretError, admin_token, server_key
-from bitfleet.aggregator.storage.state_dir import StateDirError, locked
+from bitfleet.aggregator.storage.state_dir import SecretError, StateDirError, admin_token, locked, server_key
 
 
 def test_keys_are_made_once_and_must_be_whole_and_private(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from support.contracts.store_contract import StoreContract, filled
 
-from bitfleet.aggregator.storage.databases.base import StoreError
+from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.store import Store, StoreReader
 
 

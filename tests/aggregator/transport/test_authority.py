@@ -18,10 +18,9 @@ from support.servers.certificates import request_for
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import credentials, joining
-from bitfleet.aggregator.storage.secret_files import SecretError
+from bitfleet.aggregator.storage.state_dir import SecretError
 from bitfleet.aggregator.storage.tables import Certificate
-from bitfleet.aggregator.transport.authority import Authority, RequestRefused, requested_key
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import Authority, Keyring, RequestRefused, requested_key
 from bitfleet.protocol.wire.membership import proof_bytes, split_token
 from bitfleet.protocol.wire.signing import SigningKey
 

@@ -21,8 +21,7 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 
 from bitfleet.aggregator import ports
-from bitfleet.aggregator.transport.authority import Authority
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import Authority, Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, Guard, open_broker
 from bitfleet.edge.commands.findings import Finding, Verdict
 from bitfleet.edge.commands.fleet_checks import check_aggregator, check_broker, check_certificate, check_tls

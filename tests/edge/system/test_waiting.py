@@ -20,7 +20,7 @@ from support.commands.edge_support import HOST, reply, serving
 from support.servers.mqtt_client import eventually
 
 from bitfleet.__main__ import main
-from bitfleet.aggregator.transport.authority import Authority, private_key
+from bitfleet.aggregator.transport.certificates import Authority, private_key
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.agent.provisioning import CLOCK_PATIENCE_S, Provisioner
 from bitfleet.edge.connection.membership import MEMBERSHIP_FILE, device_key, load_membership

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import select
 from sqlalchemy.exc import IntegrityError
 
-from bitfleet.aggregator.storage.databases.base import StoreError
+from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.store import Store, StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Device, KeyValue, Outgoing, Round, RoundState
 

@@ -17,7 +17,7 @@ from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
 from bitfleet.edge.agent.voting import masked_sums_of
 from bitfleet.protocol import networks

@@ -12,7 +12,7 @@ from support.inputs.strategies import SHALLOW
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
-from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Export
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training.engine.trainer import train

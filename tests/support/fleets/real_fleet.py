@@ -13,7 +13,7 @@ from PIL import Image
 
 from bitfleet.aggregator.config import Config, load
 from bitfleet.aggregator.server.service import Service, open_service
-from bitfleet.aggregator.storage.secret_files import admin_token
+from bitfleet.aggregator.storage.state_dir import admin_token
 from bitfleet.simulation.local.processes import Child, bitfleet_command
 
 NETWORK = "cnn4:width=0.625,input=1x32x32,classes=10"

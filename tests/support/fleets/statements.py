@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from bitfleet.aggregator.storage.databases import sqlite
+from bitfleet.aggregator.storage import database
 
 
 class _CompiledStatements(dict):
@@ -24,4 +24,6 @@ def executed() -> int:
 
 
 def share() -> None:
-    sqlite.create_engine = partial(sqlite.create_engine, execution_options={"compiled_cache": _CompiledStatements()})
+    database.create_engine = partial(
+        database.create_engine, execution_options={"compiled_cache": _CompiledStatements()}
+    )

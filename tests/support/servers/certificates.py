@@ -11,8 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from bitfleet.aggregator.transport.authority import Authority, Issued, private_pem
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import Authority, Issued, Keyring, private_pem
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 
 DAY_S = 86_400.0

@@ -10,7 +10,7 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
 from bitfleet.aggregator import ports
-from bitfleet.aggregator.transport.keyring import SERVER, Keyring
+from bitfleet.aggregator.transport.certificates import SERVER, Keyring
 
 DOCUMENTED = next(blocks("docs/guides/web-page.md", "nginx")).text
 """Serves an aggregator at the address below under `PREFIX`."""

@@ -22,7 +22,7 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.assembly import assemble_fleet
-from bitfleet.aggregator.server.stepping import step
+from bitfleet.aggregator.server.job_loop import step
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.tables import MAIN, Export, Model
 from bitfleet.edge.agent.tasks import STEPS, Encoded, Site

@@ -11,7 +11,7 @@ from bitfleet.aggregator.models import classes, evaluation, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder import requests, status
 from bitfleet.aggregator.scheduler.ladder.activity import of_rungs
-from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage import stored_models
 from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.datasets import fold_order
 from bitfleet.edge.agent.birth import fitting

@@ -11,7 +11,7 @@ from bitfleet.aggregator.health.maintenance import pruning, retention
 from bitfleet.aggregator.health.reading import last_updates
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.waits import Why
-from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Base, Model, Round, Task, TaskState
 from bitfleet.protocol.wire.messages import Offer
 

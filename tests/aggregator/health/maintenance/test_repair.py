@@ -16,7 +16,7 @@ from bitfleet.aggregator.health import Kind, Severity
 from bitfleet.aggregator.health.maintenance import repair
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.server.service import open_service
-from bitfleet.aggregator.storage import secret_files, state_dir
+from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.backup import back_up
 from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model, QuantizedBackbone
 from bitfleet.protocol.wire.messages import ModelOffer, Status
@@ -187,13 +187,13 @@ def test_backup_and_restore_name_a_damaged_file(fleet, tmp_path, how):
 @pytest.mark.scenario
 @pytest.mark.parametrize("how", DAMAGES)
 def test_a_lost_key_is_not_replaced_but_named(fleet, tmp_path, how):
-    secret_files.server_key(fleet.folder)
+    state_dir.server_key(fleet.folder)
     state_dir.note_version(fleet.folder, "0.2.0")
     fleet.context.store.close()
-    DAMAGES[how](fleet.folder / secret_files.SERVER_KEY)
+    DAMAGES[how](fleet.folder / state_dir.SERVER_KEY)
     config = load(environment={}, overrides={"state_dir": fleet.folder})
     with pytest.raises(AggregatorError, match=r"server-key .* restore it from a backup"), open_service(config):
         pass
     named = []
     back_up(fleet.folder, tmp_path / "fleet.tar", lambda *_: None, named.append)
-    assert named == [secret_files.SERVER_KEY]
+    assert named == [state_dir.SERVER_KEY]

@@ -7,7 +7,7 @@ from support.fleets.fleet import JOB, Fleet, Opener
 
 from bitfleet.aggregator.api import fleet_commands, summaries
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Export, Model, Round, Task, Update
 
 

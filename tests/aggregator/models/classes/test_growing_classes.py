@@ -24,7 +24,7 @@ from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.models.classes import Proposal, change_class, known, name_classes, settle
 from bitfleet.aggregator.models.classes.growing import GrowingList, begun
 from bitfleet.aggregator.rounds import eligibility, schedulers
-from bitfleet.aggregator.server import leaf_report
+from bitfleet.aggregator.server import assembly
 from bitfleet.aggregator.storage.tables import Audit, Device, DeviceSums, Outgoing, Round, RoundState
 from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.aggregator.transport.leaves.peers import Leaf
@@ -391,7 +391,7 @@ def test_the_root_adds_what_leaves_report(open_fleet: Opener) -> None:
     joined(leaf, {"b": ("cat", "fox"), "c": ("cats",)})
     assert classes_of(leaf) == ()
     root.shared.peers = Leaves(None, root.shared.blobs, {}, lambda *_: None, SERVER_KEY)
-    root.shared.peers._known = {"north": Leaf("north", 0.0, leaf_report.report(leaf.shared, "", 1, ""))}
+    root.shared.peers._known = {"north": Leaf("north", 0.0, assembly.leaf_report(leaf.shared, "", 1, ""))}
     settle(root.context)
     assert classes_of(root) == ("cat", "dog", "fox")
     classes.adopt(leaf.context, asdict(list_of(root)) | {"of a newer program": 1})

@@ -17,7 +17,7 @@ from bitfleet.aggregator.rounds.kinds.score import _objection
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage import uploads
-from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Model, Round, Update
 from bitfleet.aggregator.transport.mqtt.presence import GRACE_S
 from bitfleet.export.calibration import synthetic

@@ -11,7 +11,7 @@ from support.fleets.ladder_fleet import Ladder
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
-from bitfleet.aggregator.storage.disk_space import Space
+from bitfleet.aggregator.storage.blobs import Space
 from bitfleet.protocol.wire.messages import Decline, DeclineReason, Status, Telemetry
 
 IDLE = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0)

@@ -15,7 +15,7 @@ from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.models.versions import released
 from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
-from bitfleet.aggregator.storage import training_log
+from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.tables import Round, Update
 from bitfleet.protocol.classifier.held_out import Score
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
@@ -61,7 +61,7 @@ def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
         assert "0.40, 0.20, 0.13, 0.10" in text
 
     with ladder.fleet.context.store.transaction() as session:  # as an earlier release has stored it
-        training_log.remove(session, session.job, found.rounds)
+        history.remove_totals(session, session.job, found.rounds)
     assert list(training_facts(trainings(ladder)[0].model_dump())) == ["Time", "Cost"]
 
 

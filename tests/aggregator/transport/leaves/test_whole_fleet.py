@@ -22,10 +22,10 @@ from bitfleet.aggregator.config import load
 from bitfleet.aggregator.roles import ANONYMOUS, LOCAL, Actor, Role
 from bitfleet.aggregator.server.service import Service
 from bitfleet.aggregator.storage.tables import Device
-from bitfleet.aggregator.transport.leaves import passes
+from bitfleet.aggregator.transport.leaves import peers
 from bitfleet.aggregator.transport.leaves.exchange import Exchange
 from bitfleet.aggregator.transport.leaves.messages import LeafReport
-from bitfleet.aggregator.transport.leaves.passes import PassRefused, Request
+from bitfleet.aggregator.transport.leaves.peers import PassedRequest, PassRefused
 from bitfleet.protocol.wire.signing import SigningKey
 
 WITHIN_S = 60.0
@@ -210,16 +210,16 @@ def test_a_pass_allows_one_request_to_one_leaf_for_a_short_time(fleet: WholeFlee
     leaves, path = fleet.services["root"].api.fleet.peers, "/api/v1/audit"
     assert leaves is not None
 
-    def status(name: str, target: str, request: Request) -> int:
-        headers = {passes.HEADER: leaves.write_pass(LOCAL, request), "Authorization": ""}
+    def status(name: str, target: str, request: PassedRequest) -> int:
+        headers = {peers.HEADER: leaves.write_pass(LOCAL, request), "Authorization": ""}
         return fleet.http[name].get(target, headers=headers).status_code
 
-    good = Request("north", "GET", path)
+    good = PassedRequest("north", "GET", path)
     assert status("north", path, good) == 200
     assert status("east", path, good) == 403
     assert status("north", "/api/v1/users", good) == 403
     assert status("north", f"{path}?limit=1", good) == 403
-    assert status("north", path, Request("north", "POST", path)) == 403
+    assert status("north", path, PassedRequest("north", "POST", path)) == 403
 
 
 @pytest.mark.processes
@@ -227,7 +227,7 @@ def test_an_opened_page_loses_the_rights_that_its_user_loses_at_the_root(fleet: 
     leaves, root = fleet.services["root"].api.fleet.peers, fleet.services["north"].api.fleet.root
     assert leaves is not None
     assert root is not None
-    request = Request("north", "GET", "/")
+    request = PassedRequest("north", "GET", "/")
     before, after = Actor("ada", Role.ADMIN), Actor("ada", Role.VIEWER)
     for actor, other in ((before, after), (after, before)):
         assert root.admit(leaves.write_pass(actor, request), request.method, request.target) == actor
@@ -236,15 +236,15 @@ def test_an_opened_page_loses_the_rights_that_its_user_loses_at_the_root(fleet: 
 
 
 def test_foreign_and_expired_passes_are_rejected() -> None:
-    request = Request("north", "GET", "/api/v1/audit")
-    good = passes.write(KEY, GRACE, request, NOW)
-    assert passes.read(good, KEY.public, request, NOW + 20) == GRACE
+    request = PassedRequest("north", "GET", "/api/v1/audit")
+    good = peers.write_pass(KEY, GRACE, request, NOW)
+    assert peers.read_pass(good, KEY.public, request, NOW + 20) == GRACE
     for later_s in (40, -40):
         with pytest.raises(PassRefused, match="valid for 30 s"):
-            passes.read(good, KEY.public, request, NOW + later_s)
-    stranger = passes.write(SigningKey.generate(), GRACE, request, NOW)
+            peers.read_pass(good, KEY.public, request, NOW + later_s)
+    stranger = peers.write_pass(SigningKey.generate(), GRACE, request, NOW)
     for other in (stranger, good[:-8], f"{good[:-4]}AAAA", "", "ä", "x"):
         with pytest.raises(PassRefused, match="not signed by this leaf's root"):
-            passes.read(other, KEY.public, request, NOW)
+            peers.read_pass(other, KEY.public, request, NOW)
     with pytest.raises(PassRefused, match="role anyone"):
-        passes.read(passes.write(KEY, ANONYMOUS, request, NOW), KEY.public, request, NOW)
+        peers.read_pass(peers.write_pass(KEY, ANONYMOUS, request, NOW), KEY.public, request, NOW)

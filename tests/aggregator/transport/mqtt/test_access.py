@@ -13,8 +13,7 @@ from support.servers.programs import needs_mosquitto
 
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.members.credentials import evict
-from bitfleet.aggregator.transport.authority import Authority
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import Authority, Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, Guard, open_broker
 from bitfleet.protocol.wire.envelope import AGGREGATOR
 from bitfleet.protocol.wire.topics import Topics

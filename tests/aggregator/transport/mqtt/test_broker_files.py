@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.server.service import open_service
-from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.certificates import Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, NoBroker, protocol_level
 from bitfleet.aggregator.transport.mqtt.configurations import KINDS
 from bitfleet.protocol.wire.topics import DEVICE_RIGHTS, Act, Topics

@@ -12,7 +12,7 @@ from support.servers.programs import needs, needs_mosquitto
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.server.service import open_service
-from bitfleet.aggregator.storage.secret_files import admin_token
+from bitfleet.aggregator.storage.state_dir import admin_token
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, NoBroker, protocol_level
 from bitfleet.edge.connection.mqtt import V5, Address, Connection, Unreachable
 

@@ -6,10 +6,10 @@ from typing import Final, NamedTuple
 from sqlalchemy import Row, Select, case, exists, func, select, update
 
 from bitfleet.aggregator.storage import columns
-from bitfleet.aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capability
-from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.queries import as_dict, as_list, as_rows, as_set, once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_devices import IS_MEMBER, has_capability
+from bitfleet.aggregator.storage.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.tables import Device, LeafSum, PrunedUpdates, Round, RoundCode, Task, TaskState, Update
 from bitfleet.protocol.errors import Refusal
 from bitfleet.protocol.wire.messages import EnergySource

@@ -22,9 +22,9 @@ from sqlalchemy import (
 from sqlalchemy.orm import aliased
 
 from bitfleet.aggregator.storage import columns
-from bitfleet.aggregator.storage.job_state.stored_devices import IS_MEMBER, capable_members, has_capability
 from bitfleet.aggregator.storage.queries import OWN_JOB, as_dict, as_list, as_rows, as_set, once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_devices import IS_MEMBER, capable_members, has_capability
 from bitfleet.aggregator.storage.tables import IS_OUTLIER, MASKED, Device, DeviceSums, Round, Update
 from bitfleet.protocol.wire.messages import Status
 

@@ -11,7 +11,7 @@ from sqlalchemy import URL, Connection, Engine, Table, create_engine, event, fun
 from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.pool import NullPool
 
-from bitfleet.aggregator.storage.databases.base import Database, DatabaseTaken, StoreError
+from bitfleet.aggregator.storage.database import Database, DatabaseTaken, StoreError
 from bitfleet.aggregator.storage.tables import BOOT, KeyValue
 from bitfleet.common.entry import how_to_install
 
