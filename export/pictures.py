@@ -13,10 +13,10 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.common.progress import Progress, ignore
+from bitfleet.datasets.array_files import has_idx
 from bitfleet.datasets.class_folders import ANY_CLASS, KnownClasses, pictures_of
 from bitfleet.datasets.dataset import DataError, Labels, NoLabels, OtherContent
 from bitfleet.datasets.fit import fit_array
-from bitfleet.datasets.idx import has_idx
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import LabelledPictures, StoredFiles, class_names
 from bitfleet.export.arithmetic import UInt8

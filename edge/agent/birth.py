@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 
 from bitfleet.common.memory import usable_memory_bytes
-from bitfleet.datasets.trained_folds import ASSUMED_FOLDS_FILE
+from bitfleet.datasets.stored_folds import ASSUMED_FOLDS_FILE
 from bitfleet.edge.agent.assembly import AgentParts
 from bitfleet.edge.agent.classes import announced
 from bitfleet.edge.agent.context import Device

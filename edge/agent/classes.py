@@ -2,7 +2,7 @@
 
 import logging
 
-from bitfleet.datasets import DataError, fold_order
+from bitfleet.datasets import DataError, stored_folds
 from bitfleet.datasets.dataset import index_names
 from bitfleet.edge.agent.context import Device
 from bitfleet.edge.settings.config import Config
@@ -30,7 +30,7 @@ def learn(device: Device, names: tuple[str, ...], asked: str = "", order: int = 
     if (names, asked) == (journal.record.classes, journal.record.question):
         return
     if not journal.record.classes:  # otherwise the fleet may have trained on the present folds
-        fold_order.offer(device.config.state_dir / WORK_FOLDER, order)
+        stored_folds.offer_fold_order(device.config.state_dir / WORK_FOLDER, order)
     journal.change(classes=names, question=asked)
     if names and journal.record.own_classes:
         learned = _without_removed(names)

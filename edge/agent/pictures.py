@@ -22,7 +22,7 @@ from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import pictures_of, split_column
 from bitfleet.datasets.dataset import AbsentPictures, EmptyTable, NoLabels
 from bitfleet.datasets.load import open_source
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import unlabelled_files
 from bitfleet.edge.agent import scan_pace
 from bitfleet.edge.agent.context import AgentContext
 from bitfleet.edge.agent.folder_events import FolderEvents

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import unlabelled_files
 from bitfleet.edge.agent.voting import masked_sums_of, masked_vote, vote
 from bitfleet.edge.connection.downloads import DownloadError, take_file
 from bitfleet.edge.storage.files import has_digest

@@ -356,7 +356,7 @@ class Learner:
         every = list(dict.fromkeys([*self.library.labelled(), *some]))  # the page may just have moved one
         paths = [self.library.folder / each.name for each in every]
         labels_N = np.unique([each.label for each in every], return_inverse=True)[1]
-        found = groups_of(paths, labels_N, self._state_dir / WORK_FOLDER / captures.FILE, decodes=False)
+        found = groups_of(paths, labels_N, self._state_dir / WORK_FOLDER / captures.LOOKS_FILE, decodes=False)
         wanted = {each: at for at, each in enumerate(every)}
         return found.take(np.array([wanted[each] for each in some]))
 

@@ -8,9 +8,8 @@ from typing import Final, NamedTuple
 import numpy as np
 from PIL import Image
 
-from bitfleet.datasets.crop import Size, crop_box
 from bitfleet.datasets.fast_fit import least_size_for, shrink
-from bitfleet.datasets.fit import fit_picture
+from bitfleet.datasets.fit import Size, crop_box, fit_picture
 from bitfleet.edge.camera.changes import SIDE as COMPARED_SIDE
 from bitfleet.edge.camera.changes import Changes, is_blank
 from bitfleet.edge.camera.classifier import Classifier

@@ -18,7 +18,7 @@ from bitfleet.common.text import csv_text, excel_note
 from bitfleet.datasets import DataError
 from bitfleet.datasets.captures import time_for_table
 from bitfleet.datasets.class_folders import HEAT_MAP_COMMENT, is_unlabelled
-from bitfleet.datasets.set_aside import is_sorted
+from bitfleet.datasets.source_layout import is_sorted
 from bitfleet.edge.inference.answers import Answer, Skipped
 from bitfleet.edge.inference.heat_maps import HeatMapper, draw, read_for_drawing
 from bitfleet.edge.inference.session import Session, metadata

@@ -20,9 +20,9 @@ from unicodedata import normalize
 
 from bitfleet.common.files.writing import sync_path
 from bitfleet.datasets import DataError
+from bitfleet.datasets.captures import identity_of
 from bitfleet.datasets.class_folders import files_below, is_picture, is_unlabelled, is_visible
-from bitfleet.datasets.identity import identity_of
-from bitfleet.datasets.set_aside import RECORD_FILE, SET_ASIDE
+from bitfleet.datasets.source_layout import RECORD_FILE, SET_ASIDE
 from bitfleet.edge.inference.sorted_layout import SortedLayout, layout_of_placed, layout_of_unrecorded
 from bitfleet.edge.storage.copies import copy_atomic
 from bitfleet.edge.storage.folder_lock import locked_folder

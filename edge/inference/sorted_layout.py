@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Final
 
 from bitfleet.datasets.class_folders import is_on_card, is_unlabelled
-from bitfleet.datasets.set_aside import SET_ASIDE
+from bitfleet.datasets.source_layout import SET_ASIDE
 
 _YEAR: Final = r"(19|20)\d\d"
 _MONTH: Final = (

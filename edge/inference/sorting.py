@@ -26,11 +26,9 @@ from typing import Final
 from bitfleet.common.files.outputs import make_output_folder
 from bitfleet.common.number_formats import plural
 from bitfleet.datasets import DataError
-from bitfleet.datasets.captures import TAG_LETTERS
+from bitfleet.datasets.captures import TAG_LETTERS, identity_of
 from bitfleet.datasets.class_folders import COLLECTIONS, HELD_OUT, TRAINING, is_unlabelled, is_visible
-from bitfleet.datasets.identity import identity_of
-from bitfleet.datasets.set_aside import RECORD_FILE, SET_ASIDE, UNKNOWN_FOLDER, UNSURE_FOLDER
-from bitfleet.datasets.source_layout import read_layout
+from bitfleet.datasets.source_layout import RECORD_FILE, SET_ASIDE, UNKNOWN_FOLDER, UNSURE_FOLDER, read_layout
 from bitfleet.edge.inference.answers import Answer
 from bitfleet.edge.inference.sort_record import Entry, SortRecord, State, folded, open_record
 from bitfleet.edge.inference.sorted_layout import SortedLayout, station_folders

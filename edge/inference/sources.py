@@ -25,9 +25,8 @@ from bitfleet.datasets.class_folders import (
     is_picture,
     is_unlabelled,
 )
-from bitfleet.datasets.crop import Size
 from bitfleet.datasets.fast_fit import fit_fast, least_size_for
-from bitfleet.datasets.fit import Colours, fit_array
+from bitfleet.datasets.fit import Colours, Size, fit_array
 from bitfleet.datasets.picture_file import MAX_PIXELS, read_picture
 from bitfleet.protocol.model.architecture import Shape
 
@@ -214,9 +213,12 @@ def _part(path: Path, colours: Colours, without: Sequence[Path]) -> tuple[Iterat
 
 
 def _collection(path: Path, kind: int, colours: Colours, without: Sequence[Path]) -> tuple[Iterator[Item], int]:
-    from bitfleet.datasets.idx import has_idx, load_idx_pictures  # noqa: PLC0415 (these take longer than one picture does)
+    from bitfleet.datasets.array_files import (  # noqa: PLC0415 (these take longer than one picture does)
+        has_idx,
+        load_idx_pictures,
+        load_npz_pictures,
+    )
     from bitfleet.datasets.labelled_files import labelled_files  # noqa: PLC0415
-    from bitfleet.datasets.npz import load_npz_pictures  # noqa: PLC0415
 
     try:
         if stat.S_ISDIR(kind) and has_idx(path):

@@ -10,7 +10,7 @@ import numpy as np
 
 from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import pictures_of
-from bitfleet.datasets.dataset import NoLabels, _OnlyTestPictures
+from bitfleet.datasets.dataset import NoLabels, OnlyTestPictures
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.inference.session import Pictures
 from bitfleet.protocol.model.architecture import Shape
@@ -44,7 +44,7 @@ def _open_pictures(source: Path) -> "LabelledPictures":
 
     try:
         return open_source(source)
-    except _OnlyTestPictures:
+    except OnlyTestPictures:
         return open_source(source, held_out=True)
     except NoLabels:
         if not (files := list(islice(pictures_of(source), PICTURES))):

@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from bitfleet.common.number_formats import plural
 from bitfleet.common.progress import ignore
-from bitfleet.datasets.dataset import DataError, Numbers, _OnlyTestPictures
+from bitfleet.datasets.dataset import DataError, Numbers, OnlyTestPictures
 from bitfleet.datasets.fit import Colours
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.picture_file import read_picture
@@ -67,7 +67,7 @@ def open_splits(source: Path, known: Sequence[str] = ()) -> Splits:
     test = open_source(source, held_out=True, known=known)
     try:
         training = open_source(source, known=known)
-    except _OnlyTestPictures:
+    except OnlyTestPictures:
         return Splits(test, None)
     return Splits(test, None if test.state(None) == training.state(None) else training)
 

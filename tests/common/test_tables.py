@@ -3,7 +3,7 @@
 import pytest
 
 from bitfleet.common.text import csv_text
-from bitfleet.datasets.csv_text import numbered_rows
+from bitfleet.datasets.sheet import numbered_rows
 
 
 @pytest.mark.parametrize("name", ["-1", "+1", "=a", "@a", "'-1", "''=a", "'a", "a;-1", "a;'-1", 'a,"b"', "Äpfel"])

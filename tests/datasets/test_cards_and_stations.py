@@ -6,8 +6,7 @@ import pytest
 
 from bitfleet.commands import pick
 from bitfleet.datasets.load import open_source
-from bitfleet.datasets.set_aside import RECORD_FILE
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import RECORD_FILE, unlabelled_files
 from bitfleet.edge.inference.sources import stored
 
 

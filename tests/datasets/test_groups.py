@@ -8,10 +8,9 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image
 
-from bitfleet.datasets import captures, fold_order
-from bitfleet.datasets.captures import DAY_S
+from bitfleet.datasets import captures, stored_folds
+from bitfleet.datasets.captures import DAY_S, time_in_name
 from bitfleet.datasets.groups import groups_of
-from bitfleet.datasets.picture_times import time_in_name
 from bitfleet.edge.inference.sorting import tag_of
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from bitfleet.protocol.wire.messages import FOLD_ORDERS
@@ -34,7 +33,7 @@ def grouped(tmp_path):
                 exif.get_ifd(ExifTags.IFD.Exif)[ExifTags.Base.DateTimeOriginal] = exif_of(at)
             Image.frombytes("L", (8, 8), random.Random(look_of(at)).randbytes(64)).save(path, exif=exif)
             os.utime(path, (time_of(at), time_of(at)))
-        return groups_of(paths, np.arange(COUNT) // 6 % 2, tmp_path / captures.FILE)
+        return groups_of(paths, np.arange(COUNT) // 6 % 2, tmp_path / captures.LOOKS_FILE)
 
     return write
 
@@ -136,7 +135,7 @@ def test_a_day_keeps_its_fold_as_days_are_added(tmp_path):
 
 @pytest.mark.parametrize("kept_bytes", [0, 100, None])
 def test_a_damaged_cache_changes_nothing(grouped, tmp_path, kept_bytes):
-    before, cache = grouped("{}.jpg".format), tmp_path / captures.FILE
+    before, cache = grouped("{}.jpg".format), tmp_path / captures.LOOKS_FILE
     data = cache.read_bytes()
     cache.write_bytes(data[::-1] if kept_bytes is None else data[:kept_bytes])
     assert grouped("{}.jpg".format).folds_N.tolist() == before.folds_N.tolist()
@@ -165,9 +164,9 @@ def test_pictures_from_before_the_clock_was_set_join_the_oldest_day(grouped):
 
 def folds_of_objects(folder, order: int, count: int) -> list[int]:
     work = folder / str(order)
-    fold_order.offer(work, order)
+    stored_folds.offer_fold_order(work, order)
     paths = [folder / f"{at % 2}/meter {at // 2}/2026-05-0{1 + at // 2}.jpg" for at in range(2 * count)]
-    return list(groups_of(paths, np.arange(2 * count) % 2, work / captures.FILE).folds_N[::2])
+    return list(groups_of(paths, np.arange(2 * count) % 2, work / captures.LOOKS_FILE).folds_N[::2])
 
 
 def test_young_devices_fill_all_folds_and_keep_them(tmp_path):

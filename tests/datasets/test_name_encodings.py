@@ -12,8 +12,8 @@ from support.inputs.photographs import photographs
 
 import bitfleet
 from bitfleet.datasets import DataError
+from bitfleet.datasets.archive import UNSTATED_FILE
 from bitfleet.datasets.load import open_source
-from bitfleet.datasets.zip_names import UNSTATED_FILE
 
 pytestmark = pytest.mark.quick
 WINDOWS = 0

@@ -11,9 +11,8 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image
 
-from bitfleet.datasets.captures import time_for_table
+from bitfleet.datasets.captures import time_for_table, time_in_name
 from bitfleet.datasets.groups import Groups, groups_of
-from bitfleet.datasets.picture_times import time_in_name
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("_in_sydney")]
 

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from bitfleet.datasets import fold_order
+from bitfleet.datasets import stored_folds
 from bitfleet.datasets.captures import DAY_S
 from bitfleet.datasets.source import open_folder
-from bitfleet.datasets.trained_folds import ASSUMED_FOLDS_FILE, TRAINED_FOLDS_FILE, remember_folds, remembered_folds
+from bitfleet.datasets.stored_folds import ASSUMED_FOLDS_FILE, TRAINED_FOLDS_FILE, remember_folds, remembered_folds
 from bitfleet.protocol.classifier.feature_sums import HELD_OUT_FOLDS
 
 NOON_S = 1_780_056_000
@@ -181,7 +181,7 @@ def change_at_random(device: Device, rng: random.Random, deleted: list[bytes]) -
 def test_no_history_validates_with_a_trained_picture(tmp_path, seed):
     rng = random.Random(seed)
     device = Device(tmp_path)
-    fold_order.offer(device.work, seed % 4)
+    stored_folds.offer_fold_order(device.work, seed % 4)
     device.add(10, pictures=24)
     deleted = []
     validated = 0

@@ -13,8 +13,7 @@ from typing import Final, Self
 from PIL import Image
 
 from bitfleet.common.threads import running_thread
-from bitfleet.datasets.crop import Size
-from bitfleet.datasets.orientation import turned_size
+from bitfleet.datasets.fit import Size, turned_size
 from bitfleet.edge.camera.full_size import FULL_SIZE, at_full_size
 from bitfleet.edge.camera.reasons import CameraError, LoginRejected
 from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source

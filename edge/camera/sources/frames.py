@@ -10,10 +10,9 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 from PIL.JpegImagePlugin import JpegImageFile
 
 from bitfleet.datasets.brightness import is_deep
-from bitfleet.datasets.crop import Size
 from bitfleet.datasets.fast_fit import shrink
+from bitfleet.datasets.fit import Size, pop_orientation, turned_size
 from bitfleet.datasets.jpeg import draft, load_pixels
-from bitfleet.datasets.orientation import pop_orientation, turned_size
 from bitfleet.edge.camera.sources.jpeg import open_ended
 
 STALL_S: Final = 5.0

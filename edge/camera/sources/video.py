@@ -17,7 +17,7 @@ from av.video.reformatter import VideoReformatter
 from av.video.stream import VideoStream
 from PIL import Image
 
-from bitfleet.datasets.crop import Size
+from bitfleet.datasets.fit import Size
 from bitfleet.edge.camera.changes import SIDE, Changes
 from bitfleet.edge.camera.sources.frames import KEY_FRAMES, Frame, decode
 

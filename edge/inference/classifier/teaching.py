@@ -10,7 +10,7 @@ import numpy as np
 
 from bitfleet.datasets.fit import Colours
 from bitfleet.datasets.source import StoredFiles
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import unlabelled_files
 from bitfleet.edge.inference.classifier.feature_cache import BLOCK, FeatureCache
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.trainer import with_one

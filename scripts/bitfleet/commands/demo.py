@@ -25,7 +25,7 @@ from bitfleet.common.files.formats import JSON
 from bitfleet.common.files.outputs import check_output, make_output_folder, write_output
 from bitfleet.common.status_line import status_line
 from bitfleet.datasets import DataError
-from bitfleet.datasets.idx import has_idx
+from bitfleet.datasets.array_files import has_idx
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture

@@ -21,9 +21,7 @@ from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import PICTURES, pictures_of, split_column
 from bitfleet.datasets.labelled_files import MAX_FILES, labelled_files
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.datasets.set_aside import is_sorted
-from bitfleet.datasets.source_layout import read_layout
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import is_sorted, read_layout, unlabelled_files
 from bitfleet.edge.camera.picking import worth_labelling
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path

@@ -1,4 +1,4 @@
-from bitfleet.datasets.crop import Box
+from bitfleet.datasets.fit import Box
 from bitfleet.protocol.model.precision import UInt8
 
 # Average `factors` columns and rows, and resize `box` to the result. Its top and bottom count averaged rows.

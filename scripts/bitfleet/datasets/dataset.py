@@ -41,7 +41,7 @@ class OtherContent(DataError):
     """A file has something else than labels, such as a model's guesses or the pictures' sizes."""
 
 
-class _OnlyTestPictures(DataError):
+class OnlyTestPictures(DataError):
     """Label files mark all pictures for testing."""
 
 

@@ -18,9 +18,7 @@ import numpy as np
 import PIL
 from PIL import Image
 
-from bitfleet.datasets.crop import Box, Size, crop_box
-from bitfleet.datasets.fit import Colours, fit_picture
-from bitfleet.datasets.orientation import turned_size
+from bitfleet.datasets.fit import Box, Colours, Size, crop_box, fit_picture, turned_size
 from bitfleet.protocol.model.architecture import InputShape, Shape, crop_of
 from bitfleet.protocol.model.precision import UInt8
 

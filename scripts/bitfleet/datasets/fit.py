@@ -5,18 +5,67 @@ centre is used: a crop of 95 keeps 95 % of the shorter side. This is timm's `cro
 """
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-from PIL import Image, ImageCms
+from PIL import ExifTags, Image, ImageCms
 
 from bitfleet.common.number_formats import plural
 from bitfleet.datasets.brightness import to_eight_bits
-from bitfleet.datasets.crop import crop_box
 from bitfleet.datasets.dataset import DataError, Pictures
-from bitfleet.protocol.model.architecture import Shape, levels_of
+from bitfleet.protocol.model.architecture import Shape, crop_of, levels_of
 from bitfleet.protocol.model.precision import Float32, UInt8
+
+# --- The part of a picture that a network sees ---
+
+Size = tuple[int, int]
+"""Width and height."""
+Box = tuple[float, float, float, float]
+"""Left, top, right and bottom."""
+
+
+def crop_box(size: tuple[float, float], input_shape: Shape) -> Box:
+    """Return the whole of a picture of this size, or its centre if the network specifies a crop."""
+    picture_width, picture_height = size
+    _, height, width = input_shape
+    crop = crop_of(input_shape)
+    if not crop:
+        return 0, 0, picture_width, picture_height
+    scale = min(picture_width / width, picture_height / height) * crop / 100
+    left = max(0, picture_width - width * scale) / 2
+    top = max(0, picture_height - height * scale) / 2
+    return left, top, picture_width - left, picture_height - top
+
+
+# --- The turns that make pictures upright ---
+
+_ORIENTATIONS: Final[dict[Any, Image.Transpose]] = {
+    2: Image.Transpose.FLIP_LEFT_RIGHT,
+    3: Image.Transpose.ROTATE_180,
+    4: Image.Transpose.FLIP_TOP_BOTTOM,
+    5: Image.Transpose.TRANSPOSE,
+    6: Image.Transpose.ROTATE_270,
+    7: Image.Transpose.TRANSVERSE,
+    8: Image.Transpose.ROTATE_90,
+}
+"""The transform that makes a picture upright, by EXIF orientation (CIPA DC-008, 4.6.4)."""
+_SIDEWAYS: Final = frozenset(_ORIENTATIONS[orientation] for orientation in (5, 6, 7, 8))
+
+
+def pop_orientation(picture: Image.Image) -> Image.Transpose | None:
+    """Remove a picture's EXIF orientation, and return its turn. None if it needs none, or its tags are unreadable."""
+    try:
+        return _ORIENTATIONS.get(picture.getexif().pop(ExifTags.Base.Orientation, None))
+    except Exception:  # noqa: BLE001 (struct.error, SyntaxError, TypeError …: the pixels are fine)
+        return None
+
+
+def turned_size(size: Size, turn: Image.Transpose | None) -> Size:
+    return size[::-1] if turn in _SIDEWAYS else size
+
+
+# --- Size and channels ---
 
 MAX_PADDING: Final = 4
 """A picture that is at most this many pixels too small, such as 28×28 for 32×32, is padded to avoid blurring."""

@@ -31,10 +31,21 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.datasets import fold_order, trained_folds
-from bitfleet.datasets.captures import DAY_S, FROM_CAMERA, Looks, are_possible, local_seconds, prefix_of
+from bitfleet.datasets import stored_folds
+from bitfleet.datasets.captures import (
+    DAY_S,
+    FROM_CAMERA,
+    Looks,
+    Taken,
+    are_possible,
+    from_local_seconds,
+    from_unix_time,
+    has_day_number,
+    local_seconds,
+    prefix_of,
+    time_in_name,
+)
 from bitfleet.datasets.dataset import Labels, Numbers
-from bitfleet.datasets.picture_times import Taken, from_local_seconds, from_unix_time, has_day_number, time_in_name
 from bitfleet.protocol.classifier.confidence import spans_folds
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from bitfleet.protocol.wire.messages import HeldBack
@@ -84,19 +95,19 @@ class Groups:
 def groups_of(paths: Sequence[Path], labels_N: Labels, cache: Path | None = None, *, decodes: bool = True) -> Groups:
     """Group labelled picture files. `cache` and `decodes` are as in `Looks`; the stored folds are beside `cache`."""
     files = _Files(paths, labels_N, cache, decodes)
-    remembered_N = np.full(len(paths), trained_folds.NEW)
+    remembered_N = np.full(len(paths), stored_folds.NEW)
     if cache:
-        remembered_N = trained_folds.remembered_folds(cache.parent, paths)
+        remembered_N = stored_folds.remembered_folds(cache.parent, paths)
     least = min(ENOUGH_VALIDATION, _count_validation(remembered_N) / 2)
 
     def with_kept_folds(found: Groups) -> Groups:
-        return replace(found, folds_N=trained_folds.keep_folds(found.groups_N, found.folds_N, remembered_N))
+        return replace(found, folds_N=stored_folds.keep_folds(found.groups_N, found.folds_N, remembered_N))
 
     candidates = map(with_kept_folds, files.candidates())
     usable = (each for each in candidates if _divides(each, labels_N) and _count_validation(each.folds_N) >= least)
     found = next(usable, None) or with_kept_folds(files.singles())
     if cache and decodes and found.held_back:
-        fold_order.settle(cache.parent, int(found.groups_N.max()) + 1)
+        stored_folds.settle_fold_order(cache.parent, int(found.groups_N.max()) + 1)
     return found
 
 
@@ -138,7 +149,7 @@ class _Files:
     def _grouped(self, keys: Sequence[Hashable], age_N: Times, held_back: str, fold_of: Callable[..., int]) -> Groups:
         ordered = dict.fromkeys(key for _, key in sorted(zip(age_N.tolist(), keys, strict=True)))
         numbers = {key: number for number, key in enumerate(ordered)}
-        first = FIRST_FOLDS[fold_order.order_for(self._cache.parent, len(ordered)) if self._cache else 0]
+        first = FIRST_FOLDS[stored_folds.fold_order_for(self._cache.parent, len(ordered)) if self._cache else 0]
         folds_G = np.array([*first, *map(fold_of, list(ordered)[len(first) :])])
         groups_N = np.array([numbers[key] for key in keys])
         return Groups(groups_N, folds_G[groups_N], str(held_back))

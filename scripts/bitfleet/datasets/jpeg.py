@@ -21,7 +21,7 @@ from zlib import crc32
 from PIL import Image, features
 from PIL.JpegImagePlugin import JpegImageFile
 
-from bitfleet.datasets.crop import Size
+from bitfleet.datasets.fit import Size
 
 _START_OF_IMAGE: Final = 0xD8
 _END_OF_IMAGE: Final = 0xD9

@@ -11,15 +11,20 @@ from typing import Any, Final
 
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.common.text_files import IN_EXCEL, NotText, text_of
-from bitfleet.datasets import camera_traps
+from bitfleet.datasets import tool_exports
 from bitfleet.datasets.class_folders import BINARY_TABLES, EDGE_IMPULSE, EXPORTS, LISTS
-from bitfleet.datasets.csv_text import numbered_rows
 from bitfleet.datasets.dataset import DataError, OtherContent, UnusableLabels
-from bitfleet.datasets.label_columns import IN_NAMES, LABEL_WORDS, PICTURE_WORDS, has_label_word, words_of
-from bitfleet.datasets.label_list import has_delimiters, sheet_of_list
+from bitfleet.datasets.label_columns import IN_NAMES, LABEL_WORDS, PICTURE_WORDS, has_label_word, split_in, words_of
 from bitfleet.datasets.picture_names import Mention, PictureIndex
-from bitfleet.datasets.sheet import GUESSES, Sheet, check_padding, sheet_of
-from bitfleet.datasets.split_columns import split_in
+from bitfleet.datasets.sheet import (
+    GUESSES,
+    Sheet,
+    check_padding,
+    has_delimiters,
+    numbered_rows,
+    sheet_of,
+    sheet_of_list,
+)
 from bitfleet.datasets.tool_exports import annotated_rows, is_export, is_of_label_studio, rows_of_export
 
 MAX_BYTES: Final = 1 << 28
@@ -37,21 +42,21 @@ def read_sheet(path: Path, pictures: PictureIndex) -> Sheet:
     """Raise DataError if the file is unreadable, or of an unknown kind."""
     name = path.name.lower()
     if is_label_list(path):
-        text = _read_text(path, pictures)
+        text = read_label_text(path, pictures)
         return _of_rows(path, text, pictures) if has_delimiters(text) else sheet_of_list(text)
     if name.endswith((*BINARY_TABLES, *LISTS)):
         raise DataError(f"{path}: {path.suffix} files are not read: if it has labels, {_AS_CSV}")
     if name.endswith((EDGE_IMPULSE, ".xml")) or (name.endswith(".json") and is_export(path)):
-        header, *rows = rows_of_export(path, _read_text(path, pictures))
+        header, *rows = rows_of_export(path, read_label_text(path, pictures))
         sheet = Sheet(header, rows)
     elif name.endswith(EXPORTS):
-        sheet = _of_json(path, _parsed(path, _read_text(path, pictures)), pictures)
+        sheet = _of_json(path, _parsed(path, read_label_text(path, pictures)), pictures)
     else:
         sheet = _of_csv(path, pictures)
-    if camera_traps.is_of_camtrap_dp(sheet):
+    if tool_exports.is_of_camtrap_dp(sheet):
         return _of_package(path, pictures)
-    if camera_traps.is_of_timelapse(sheet):
-        return camera_traps.of_timelapse(sheet)
+    if tool_exports.is_of_timelapse(sheet):
+        return tool_exports.of_timelapse(sheet)
     if is_of_label_studio(sheet.header):
         return replace(sheet, rows=annotated_rows(sheet.header, sheet.rows))
     return sheet
@@ -64,15 +69,15 @@ def is_label_list(path: Path) -> bool:
 
 
 def _of_package(path: Path, pictures: PictureIndex) -> Sheet:
-    observations = path.with_name(camera_traps.OBSERVATIONS)
-    media = path.with_name(camera_traps.MEDIA)
+    observations = path.with_name(tool_exports.CAMTRAP_OBSERVATIONS)
+    media = path.with_name(tool_exports.CAMTRAP_MEDIA)
     if not (observations.is_file() and media.is_file()):
         raise UnusableLabels(f"{path}: Camtrap DP needs both {observations.name} and {media.name} in this folder")
     try:
         sheets = [_of_csv(each, pictures) for each in (observations, media)]
     except DataError as error:
         raise UnusableLabels(str(error)) from error
-    return camera_traps.of_camtrap_dp(observations, *sheets)
+    return tool_exports.of_camtrap_dp(observations, *sheets)
 
 
 def _parsed(path: Path, text: str) -> Any:
@@ -95,7 +100,7 @@ def _of_json(path: Path, document: Any, pictures: PictureIndex) -> Sheet:
         case {"detection_categories": _} | {"images": [{"detections": _}, *_]} | {"predictions": list()}:
             raise OtherContent(f"{path}: {GUESSES}")  # MegaDetector's or SpeciesNet's
         case {"images": _, "annotations": _}:
-            return camera_traps.of_coco(path, document)
+            return tool_exports.of_coco(path, document)
         case {"resources": _, "profile": str(profile)} if "camtrap" in profile:
             return _of_package(path, pictures)
         case list() if all(isinstance(each, dict) for each in document):
@@ -118,7 +123,7 @@ def _are_names(value: object) -> bool:
 
 
 def _of_csv(path: Path, pictures: PictureIndex) -> Sheet:
-    return _of_rows(path, _read_text(path, pictures), pictures)
+    return _of_rows(path, read_label_text(path, pictures), pictures)
 
 
 def _of_rows(path: Path, text: str, pictures: PictureIndex) -> Sheet:
@@ -165,7 +170,7 @@ def _is_header(row: Sequence[str], pictures: PictureIndex) -> bool:
     return len(words) == len(row) and not any(pictures.find(row))
 
 
-def _read_text(path: Path, pictures: PictureIndex) -> str:
+def read_label_text(path: Path, pictures: PictureIndex) -> str:
     limit_bytes = min(MAX_BYTES, usable_memory_bytes() // _MEMORY_SHARE)
     try:
         if (size_bytes := path.stat().st_size) > limit_bytes:

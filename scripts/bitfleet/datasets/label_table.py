@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -12,7 +12,6 @@ from typing import Final
 
 from bitfleet.common.number_formats import plural
 from bitfleet.datasets.class_folders import PICTURES, TABLES, is_unlabelled, part_order
-from bitfleet.datasets.class_lists import class_list_beside, names_of_numbers
 from bitfleet.datasets.dataset import AbsentPictures, DataError, EmptyTable, OtherContent, UnusableLabels
 from bitfleet.datasets.label_columns import (
     IN_NAMES,
@@ -22,24 +21,120 @@ from bitfleet.datasets.label_columns import (
     answer_column,
     are_numbers,
     has_label_word,
-    is_one_to_one,  # noqa: F401 (a released name)
+    is_split_column,
     label_column,
     named_column,
     one_hot_classes,
+    split_of_file,
+    splits_of_rows,
     words_of,
 )
-from bitfleet.datasets.label_formats import (
-    EXPECTED_ROWS,
-    MAX_BYTES,  # noqa: F401 (a released name)
-    _read_text,
-    is_label_list,
-    read_sheet,
-)
+from bitfleet.datasets.label_formats import EXPECTED_ROWS, is_label_list, read_label_text, read_sheet
 from bitfleet.datasets.picture_names import SEVERAL, Mention, PictureIndex
-from bitfleet.datasets.sheet import Sheet
-from bitfleet.datasets.split_columns import is_split_column, split_of_file, splits_of_rows
+from bitfleet.datasets.sheet import Sheet, numbered_lines
 from bitfleet.datasets.tool_exports import is_bookkeeping, is_of_label_studio, labels_in, uploaded_name
 from bitfleet.protocol.classifier.class_names import class_key, composed, is_text, quoted
+
+# --- Lists that give names to numeric labels, such as `classes.txt` ---
+
+_LIST_NAME: Final = re.compile(
+    r"((class|label|category)[-_ ]?(names?|list|map)?|classes|labels|categories|names|synsets|obj)\.(txt|names)"
+    r"|(class[-_ ]?names|classes|label[-_ ]?(names|map))\.[ct]sv",
+    re.IGNORECASE,
+)
+_NUMBER_FIRST: Final = re.compile(r"""["']?(?P<number>\d{1,9})["']?(\s*[,;:=|)]|\.?\s)\s*(?P<name>.+)""")
+_NUMBER_LAST: Final = re.compile(r"""(?P<name>.+?)(\s*[,;:=|]|\s)\s*["']?(?P<number>\d{1,9})["']?""")
+_HEADINGS: Final = LABEL_WORDS | {"id", "index", "name", "names", "number"}
+_MAX_LIST_BYTES: Final = 1 << 21
+"""ImageNet's 21,000 classes take less. A larger file with such a name lists pictures."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClassList:
+    """The names in a file, by their numbers. If it has none, `is_numbered` is False and they count from 0."""
+
+    path: Path
+    names: Mapping[int, str]
+    is_numbered: bool
+
+
+def class_list_beside(table: Path, read_text: Callable[[Path], str]) -> ClassList | None:
+    """Find the list of classes in a label file's folder. Raises DataError if it is unclear, or if two differ."""
+    paths = sorted(path for path in table.parent.iterdir() if _LIST_NAME.fullmatch(path.name) and path != table)
+    texts = {path: read_text(path) for path in paths if path.is_file() and path.stat().st_size <= _MAX_LIST_BYTES}
+    lists = [found for path, text in texts.items() if (found := _parse_class_list(path, text))]
+    for other in lists[1:]:
+        if list(other.names.values()) != list(lists[0].names.values()):
+            raise UnusableLabels(f"{lists[0].path} and {other.path.name} name the classes differently: remove one")
+    return max(lists, key=lambda each: each.is_numbered, default=None)
+
+
+def names_of_numbers(classes: ClassList, used: Collection[int], others: Callable[[], set[int]]) -> Mapping[int, str]:
+    """Decide whether the `used` numbers count from 0 or 1. `others` returns those of the set's other splits.
+
+    Raises:
+        UnusableLabels: both are possible.
+    """
+    if classes.is_numbered or 0 in used:
+        return classes.names
+    last = len(classes.names)
+    if last not in used:
+        used = {*used, *others()}
+    if 0 in used:
+        return classes.names
+    if last in used:
+        return {number + 1: name for number, name in classes.names.items()}
+    first = classes.names[0]
+    raise UnusableLabels(
+        f"{classes.path}, line 1: {quoted(first)} may be class 0 or 1, since no picture has the label 0 or {last}."
+        f" Begin each line with its number, as in '0 {first}' or '1 {first}'"
+    )
+
+
+def _parse_class_list(path: Path, text: str) -> ClassList | None:
+    """Return None for a file that lists pictures."""
+    lines = dict(numbered_lines(text))
+    if not lines:
+        raise UnusableLabels(f"{path} is empty: expected the name of a class on each line")
+    if any(suffix in text.lower() for suffix in PICTURES):
+        return None
+    first, heading = next(iter(lines.items()))
+    if len(lines) == 1:
+        return ClassList(path, dict(enumerate(map(_unquoted, re.split("[,;\t]", heading)))), is_numbered=False)
+    words = words_of(heading)
+    if words and words <= _HEADINGS and not re.search(r"\d", heading) and not words <= words_of(lines[max(lines)]):
+        del lines[first]
+    for pattern in (_NUMBER_FIRST, _NUMBER_LAST):
+        if names := _numbered(path, lines, pattern):
+            return ClassList(path, names, is_numbered=True)
+    return ClassList(path, dict(enumerate(map(_unquoted, lines.values()))), is_numbered=False)
+
+
+def _numbered(path: Path, lines: Mapping[int, str], pattern: re.Pattern[str]) -> dict[int, str]:
+    """Return nothing if the numbers are part of the names, as in `1 euro` and `2 euro`, or `Boeing 737`."""
+    matches = {line: found for line, text in lines.items() if (found := pattern.fullmatch(text))}
+    numbers = [int(found["number"]) for found in matches.values()]
+    names = [_unquoted(found["name"]) for found in matches.values()]
+    if 2 * len(matches) <= len(lines) or min(numbers) > 1:
+        return {}
+    is_counting = sorted(numbers) == list(range(min(numbers), min(numbers) + len(numbers)))
+    if len(set(names)) == 1 < len(names) or (len(set(names)) < len(names) and not is_counting):
+        return {}
+    numbered: dict[int, str] = {}
+    for line, text in lines.items():
+        found = matches.get(line)
+        if found is None or int(found["number"]) in numbered:
+            raise UnusableLabels(f"{path}, line {line}: {quoted(text)}, expected a name and a number of its own")
+        numbered[int(found["number"])] = _unquoted(found["name"])
+    return dict(sorted(numbered.items()))
+
+
+def _unquoted(name: str) -> str:
+    name = name.strip()
+    return name[1:-1] if len(name) > 2 and name[0] == name[-1] and name[0] in "\"'" else name
+
+
+# --- Tables ---
 
 _SAMPLE_NAMES: Final = 20
 _PICTURE_COLUMNS: Final = 16
@@ -84,11 +179,11 @@ def read_label_table(path: Path, pictures: PictureIndex, *, held_out: bool = Fal
         DataError: the file is unreadable, names no local picture, or has no clear class column.
     """
     if _is_long(path):
-        _reject_without_parsing(path, pictures.mention_in(path), pictures)
-    return _table_of(path, read_sheet(path, pictures), pictures, held_out=held_out, column=column)
+        reject_without_parsing(path, pictures.mention_in(path), pictures)
+    return table_of(path, read_sheet(path, pictures), pictures, held_out=held_out, column=column)
 
 
-def _reject_without_parsing(path: Path, mention: Mention, pictures: PictureIndex) -> None:
+def reject_without_parsing(path: Path, mention: Mention, pictures: PictureIndex) -> None:
     """Raise AbsentPictures if parsing what may be a million lines would only confirm that no picture is here."""
     if mention is not Mention.ABSENT or not all(map(str.isascii, pictures.names)):  # a code page may hide other names
         return
@@ -102,10 +197,10 @@ def _is_long(path: Path) -> bool:
     return path.is_file() and path.stat().st_size > _LONG_TABLE_BYTES
 
 
-def _table_of(path: Path, sheet: Sheet, pictures: PictureIndex, *, held_out: bool, column: str = "") -> LabelTable:
+def table_of(path: Path, sheet: Sheet, pictures: PictureIndex, *, held_out: bool, column: str = "") -> LabelTable:
     _require_rows(path, sheet, pictures)
-    headers, columns = _columns_of(sheet)
-    named, found = _picture_column(path, headers, columns, pictures)
+    headers, columns = columns_of(sheet)
+    named, found = picture_column(path, headers, columns, pictures)
     others = _other_columns(headers, columns, named, found)
     other_parts = set[int]()
     for number, cells in list(others.items()):
@@ -144,7 +239,7 @@ def _require_rows(path: Path, sheet: Sheet, pictures: PictureIndex) -> None:
         raise EmptyTable(f"{path} {what}: {EXPECTED_ROWS}")
 
 
-def _columns_of(sheet: Sheet) -> tuple[list[str], list[Sequence[str]]]:
+def columns_of(sheet: Sheet) -> tuple[list[str], list[Sequence[str]]]:
     """Return a heading for each column, which may be empty, and the columns."""
     width = max(map(len, sheet.rows), default=0)
     columns: list[Sequence[str]] = [[row[at] if at < len(row) else "" for row in sheet.rows] for at in range(width)]
@@ -164,7 +259,7 @@ def _with_names(
         row = next(row for row, names in enumerate(labels) if label in names)
         return f"{sheet.locate(path, row)}: the label {quoted(label)}"
 
-    classes = class_list_beside(path, partial(_read_text, pictures=pictures))
+    classes = class_list_beside(path, partial(read_label_text, pictures=pictures))
     if classes is None:
         odd = [label for label, count in counts.items() if count == 1 and label not in numbers]
         remarks += [f"{place_of(label)} is not a number like the others, and becomes a class" for label in odd[:_NAMED]]
@@ -188,7 +283,7 @@ def _numbers_of_other_splits(path: Path, pictures: PictureIndex) -> set[int]:
     for other in path.parent.iterdir():
         if other != path and other.suffix == path.suffix and split_of_file(other) and other.is_file():
             with suppress(DataError):
-                headers, columns = _columns_of(read_sheet(other, pictures))
+                headers, columns = columns_of(read_sheet(other, pictures))
                 cells = columns[label_column(other, headers, dict(enumerate(columns[1:], 1)))] if columns[1:] else ()
                 numbers.update(map(int, filter(_INDEX.fullmatch, set(cells))))
     return numbers
@@ -233,7 +328,7 @@ def _other_columns(
     return {number: column for number, column in others.items() if headers[number]} or others  # not row numbers
 
 
-def _picture_column(
+def picture_column(
     path: Path, headers: Sequence[str], columns: Sequence[Sequence[str]], pictures: PictureIndex
 ) -> tuple[int, list[str | None]]:
     """The column that names the most pictures, and the picture of each row. File names come before bare numbers.

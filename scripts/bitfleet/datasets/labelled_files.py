@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet.common.number_formats import plural
+from bitfleet.datasets.archive import unstated_names
 from bitfleet.datasets.class_folders import (
     ANNOTATIONS,
     HELD_OUT,
@@ -34,15 +35,11 @@ from bitfleet.datasets.dataset import AbsentPictures, DataError
 from bitfleet.datasets.label_columns import is_one_to_one
 from bitfleet.datasets.label_table import LabelTable, counted, read_label_table
 from bitfleet.datasets.picture_names import PictureIndex
-from bitfleet.datasets.source_layout import doubts_about, read_layout
-from bitfleet.datasets.splits import Splits
-from bitfleet.datasets.table_choice import EXAMPLE, MAX_TABLES, _splits_beside, choose_table, unlabelled_note  # noqa: F401 (released names)
-from bitfleet.datasets.zip_names import unstated_names
+from bitfleet.datasets.source_layout import MAX_FILES, doubts_about, read_layout
+from bitfleet.datasets.table_choice import EXAMPLE, MAX_TABLES, Splits, choose_table, splits_beside, unlabelled_note  # noqa: F401 (released names)
 from bitfleet.protocol.classifier.class_names import class_key, composed, is_text, listed, quoted
 from bitfleet.protocol.text import printable
 
-MAX_FILES: Final = 2_000_000
-"""Twice as many as ImageNet has; their names take half a gigabyte."""
 _UNREACHABLE: Final = frozenset({errno.EHOSTDOWN, errno.EIO, errno.ENOTCONN, errno.ESTALE, errno.ETIMEDOUT})
 """How network file systems report that their server is away."""
 _ZIP_REMEDY: Final = "Unpack it on the computer that made it, and give the folder, or zip it again with names in UTF-8"
@@ -98,7 +95,7 @@ def labelled_files(source: Path, *, held_out: bool = False, known: KnownClasses 
         index = PictureIndex(pictures)
         given = read_label_table(path, index, held_out=held_out, column=column)
         notes += unlabelled_note(path, pictures, [given])
-        return _from_table(folder, given, _splits_beside(path, folder, files, index), notes, remarks, held_out=held_out)
+        return _from_table(folder, given, splits_beside(path, folder, files, index), notes, remarks, held_out=held_out)
     layout = read_layout(source, pictures, held_out=held_out, known=known)
     try:
         choice = choose_table(folder, files, pictures, layout, held_out=held_out)

@@ -49,10 +49,9 @@ def open_source(source: Path, *, held_out: bool = False, known: "KnownClasses" =
     """
     # Imported lazily, because Pillow would cost an idle agent 3 MB.
     from bitfleet.datasets.archive import is_archive, unpacked  # noqa: PLC0415
+    from bitfleet.datasets.array_files import has_idx, is_npz, open_idx, open_npz  # noqa: PLC0415  # noqa: PLC0415
     from bitfleet.datasets.class_folders import BINARY_TABLES, EXPORTS, TABLES, split_column  # noqa: PLC0415
-    from bitfleet.datasets.idx import has_idx, open_idx  # noqa: PLC0415
     from bitfleet.datasets.label_formats import is_label_list  # noqa: PLC0415
-    from bitfleet.datasets.npz import is_npz, open_npz  # noqa: PLC0415
     from bitfleet.datasets.source import open_folder  # noqa: PLC0415
 
     schedule_expiry()  # a zip file may have been the source before

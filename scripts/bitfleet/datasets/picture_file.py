@@ -21,9 +21,8 @@ from bitfleet.common.number_formats import plural
 from bitfleet.datasets.brightness import eight_bit_pixels, is_deep, levels_for
 from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.fast_fit import fit_fast, least_size_for
-from bitfleet.datasets.fit import Colours, fit_picture
+from bitfleet.datasets.fit import Colours, fit_picture, pop_orientation
 from bitfleet.datasets.jpeg import UnsupportedJpeg, draft, load_pixels
-from bitfleet.datasets.orientation import pop_orientation
 from bitfleet.protocol.model.architecture import Levels, Shape, levels_of
 
 MAX_PIXELS: Final = 64_000_000

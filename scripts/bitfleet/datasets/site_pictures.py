@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Self
 from zlib import crc32
 
 from bitfleet.datasets.class_folders import is_picture, is_visible, split_column
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import unlabelled_files
 from bitfleet.protocol.classifier.site import LEAST_UNLABELLED, MOST_UNLABELLED
 
 NEWEST: Final = 1000

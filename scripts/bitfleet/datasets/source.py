@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from bitfleet.common.number_formats import plural
 from bitfleet.common.progress import Progress, ignore
-from bitfleet.datasets import captures, trained_folds
+from bitfleet.datasets import captures, stored_folds
 from bitfleet.datasets.class_folders import KnownClasses
 from bitfleet.datasets.dataset import (
     Classes,
@@ -303,17 +303,17 @@ class LabelledPictures:
         """Find the days, objects or visits of picture files. What takes long is cached in `folder`."""
         if self.labels_N is None or not isinstance(self.pictures, StoredFiles):
             return self
-        return replace(self, groups=groups_of(self.pictures.paths, self.labels_N, folder / captures.FILE))
+        return replace(self, groups=groups_of(self.pictures.paths, self.labels_N, folder / captures.LOOKS_FILE))
 
     def remember_folds(self, folder: Path) -> None:
         """Record the folds of `grouped` pictures, which a backbone is about to learn from. Raises OSError."""
         if self.groups and isinstance(self.pictures, StoredFiles):
-            trained_folds.remember_folds(folder, self.pictures.paths, self.groups.folds_N)
+            stored_folds.remember_folds(folder, self.pictures.paths, self.groups.folds_N)
 
     def assume_folds(self, folder: Path) -> None:
         """Like `remember_folds`, for a backbone that is fine-tuned already. A record that exists is kept."""
         if self.groups and isinstance(self.pictures, StoredFiles):
-            trained_folds.assume_folds(folder, self.pictures.paths, self.groups.folds_N)
+            stored_folds.assume_folds(folder, self.pictures.paths, self.groups.folds_N)
 
     def indexed(self, classes: Classes) -> tuple[tuple[str, ...], Labels]:
         """The fleet's class names, and the index of each picture's class among them.

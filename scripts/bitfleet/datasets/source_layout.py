@@ -4,22 +4,53 @@
 `FOLDER#subfolders`.
 """
 
+import re
 from collections.abc import Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from shlex import quote
+from typing import Final
 
 from bitfleet.datasets.class_folders import (
+    NEW_PICTURES,
     SUBFOLDERS,
     KnownClasses,
     Layout,
+    files_below,
+    is_picture,
     is_unlabelled,
     is_visible,
     layout_of,
+    pictures_of,
     split_column,
 )
-from bitfleet.datasets.set_aside import is_sorted
-from bitfleet.protocol.classifier.class_names import CARD_FOLDER, composed, is_unsorted, listed
+from bitfleet.protocol.classifier.class_names import CARD_FOLDER, composed, is_left_unlabelled, is_unsorted, listed
+
+MAX_FILES: Final = 2_000_000
+"""Twice as many as ImageNet has; their names take half a gigabyte."""
+
+
+# --- Where `classify --sort` puts the pictures that its model is not sure of ---
+
+UNKNOWN_FOLDER: Final = "unlabelled/unknown"
+UNSURE_FOLDER: Final = "unlabelled/unsure"
+SET_ASIDE: Final = re.compile(f"(?:^|/)(?:{UNKNOWN_FOLDER}|{UNSURE_FOLDER})/")
+"""Matches within the path of such a picture."""
+RECORD_FILE: Final = ".bitfleet-sorted"
+"""The list of all pictures that a sorted folder has or had (`edge.inference.sort_record`)."""
+
+
+def is_sorted(folder: Path) -> bool:
+    return (folder / RECORD_FILE).exists() or (folder / UNSURE_FOLDER).is_dir()
+
+
+def count_set_aside(folder: Path) -> int:
+    """Count those beside the class folders of a source, which may be in its training split."""
+    places = (f"{above}{name}" for above in ("", "*/") for name in (UNKNOWN_FOLDER, UNSURE_FOLDER))
+    return sum(1 for place in places for found in folder.glob(place) for _ in pictures_of(found))
+
+
+# --- The layout ---
 
 
 def read_layout(source: Path, pictures: Sequence[str], *, held_out: bool = False, known: KnownClasses = ()) -> Layout:
@@ -69,3 +100,25 @@ def _with_inner_classes(layout: Layout) -> Layout:
         else:
             classes.setdefault(composed(above[depth]), []).append(name)
     return Layout(dict(sorted(classes.items())), layout.place, layout.unused, tuple(unlabelled))
+
+
+# --- Pictures without a class: those that a camera has kept, and folders such as `unlabelled` ---
+
+
+def unlabelled_files(source: Path, fleet: Sequence[str] = (), *, with_camera: bool = True) -> list[Path]:
+    """List them by name. Those of a test split are left out, like its labelled pictures.
+
+    A folder such as `to sort`, or the copy of a card, counts too, unless it is one of the `fleet`'s classes.
+    """
+    folder, _ = split_column(source)
+    names = list(filter(is_picture, islice(files_below(folder), MAX_FILES)))
+    layout = read_layout(source, names, known=fleet)
+    folders = tuple(f"{place}/" for place in layout.unlabelled)
+    unsorted = (inside for label, inside in layout.classes.items() if is_left_unlabelled(label, fleet))
+    waiting = folder / NEW_PICTURES
+    of_camera = islice(files_below(waiting), MAX_FILES) if with_camera else ()
+    return [
+        *(folder / name for name in names if name.startswith(folders)),
+        *(folder / name for inside in unsorted for name in inside),
+        *(waiting / name for name in of_camera if is_picture(name)),
+    ]

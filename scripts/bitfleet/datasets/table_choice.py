@@ -4,11 +4,12 @@ A file that names the pictures is never passed over in silence. If it may have t
 rejected. If it has something else, or labels another split, a message says so.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from bitfleet.datasets.class_folders import (
     BINARY_TABLES,
@@ -25,16 +26,163 @@ from bitfleet.datasets.class_folders import (
     part_of,
     part_order,
 )
-from bitfleet.datasets.dataset import AbsentPictures, DataError, EmptyTable, OtherContent, UnusableLabels
-from bitfleet.datasets.label_columns import has_label_word, is_one_to_one
+from bitfleet.datasets.dataset import (
+    AbsentPictures,
+    DataError,
+    EmptyTable,
+    OnlyTestPictures,
+    OtherContent,
+    UnusableLabels,
+)
+from bitfleet.datasets.label_columns import (
+    IN_NAMES,
+    has_label_word,
+    is_one_to_one,
+    is_split_column,
+    split_of_file,
+    splits_of_rows,
+)
 from bitfleet.datasets.label_formats import is_label_list, read_sheet
-from bitfleet.datasets.label_table import LabelTable, _reject_without_parsing, _table_of, counted
-from bitfleet.datasets.picture_names import Mention, PictureIndex
+from bitfleet.datasets.label_table import (
+    LabelTable,
+    columns_of,
+    counted,
+    picture_column,
+    reject_without_parsing,
+    table_of,
+)
+from bitfleet.datasets.picture_names import SEVERAL, Mention, PictureIndex
 from bitfleet.datasets.sheet import Sheet
-from bitfleet.datasets.split_columns import split_of_file
-from bitfleet.datasets.splits import Splits
 from bitfleet.datasets.tool_exports import is_export
-from bitfleet.protocol.classifier.class_names import class_key
+from bitfleet.protocol.classifier.class_names import class_key, quoted
+
+# --- The splits that label files give to pictures ---
+# A picture that any file marks for testing is not learned.
+
+
+@dataclass(frozen=True, slots=True)
+class _Mark:
+    split: str
+    file: Path
+
+
+class _Row(NamedTuple):
+    """A name in a file, the picture that it means if that is here, and its split."""
+
+    name: str
+    picture: str | None
+    split: str
+
+
+@dataclass(slots=True)
+class Splits:
+    """The pictures that label files mark for training and for testing, and the files that do so."""
+
+    files: set[Path] = field(default_factory=set)
+    _training: dict[str, _Mark] = field(default_factory=dict)
+    _held_out: dict[str, _Mark] = field(default_factory=dict)
+    _unmatched: dict[Path, str] = field(default_factory=dict)
+
+    def add(self, path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIndex) -> None:
+        """Note a file's splits. Its names mean pictures of `scope`, unless it has none of them.
+
+        Raises:
+            UnusableLabels: it is unclear which pictures are for testing.
+        """
+        marked = list(_marked(path, sheet, scope, everything))
+        if not any(row.picture for row in marked) and len(scope.names) < len(everything.names):
+            marked = list(_marked(path, sheet, everything, everything))
+        marks = {split: _Mark(split, path) for split in (*TRAINING, *HELD_OUT)}
+        absent = [row.name for row in marked if not row.picture and row.split in HELD_OUT and IN_NAMES.search(row.name)]
+        if absent:  # a misspelt name lets its picture be learned
+            self._unmatched[path] = f"{path}: {counted(absent, 'test picture', 'not found')}"
+        for _, picture, split in marked:
+            if not picture:
+                continue
+            self.files.add(path)
+            if split in TRAINING:
+                self._training.setdefault(picture, marks[split])
+            else:
+                earlier = self._held_out.get(picture, marks[split])
+                self._held_out[picture] = min(earlier, marks[split], key=lambda mark: HELD_OUT.index(mark.split))
+
+    def select(self, labels: Mapping[str, str], remarks: list[str], *, held_out: bool) -> Mapping[str, str]:
+        """Keep the pictures of the wanted split, and say so in `remarks`. Raises DataError if none is left."""
+        tested = {name: mark for name, mark in self._held_out.items() if name in labels}
+        remarks += [remark for file, remark in self._unmatched.items() if file in self.files]
+        if not held_out:
+            return self._without(tested, labels, remarks)
+        if not tested:
+            return labels
+        split = min({mark.split for mark in tested.values()}, key=HELD_OUT.index)
+        chosen = {name: label for name, label in labels.items() if name in tested and tested[name].split == split}
+        if len(chosen) < len(labels):
+            remarks.append(f"{tested[next(iter(chosen))].file}: only its split {split!r} is used for testing")
+        return chosen
+
+    def _without(self, tested: Mapping[str, _Mark], labels: Mapping[str, str], remarks: list[str]) -> dict[str, str]:
+        kept = {name: label for name, label in labels.items() if name not in tested}
+        for file in dict.fromkeys(mark.file for mark in tested.values()):
+            names = [name for name, mark in tested.items() if mark.file == file]
+            if not kept:
+                raise OnlyTestPictures(f"{file}: all labelled pictures are for testing, expected some to learn from")
+            remarks.append(f"{file}: {counted(names, 'picture', 'for testing, not learned')}")
+        if twice := [name for name in tested if name in self._training]:
+            remarks.append(f"{self._training[twice[0]].file}: {counted(twice, 'picture', 'also marked for testing')}")
+        listing = next((self._training[name].file for name in kept if name in self._training), None)
+        if listing and (unlisted := [name for name in kept if name not in self._training]):
+            remarks.append(f"{listing}: {counted(unlisted, 'picture', 'in no split, learned too')}")
+        return kept
+
+
+def _marked(path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIndex) -> Iterator[_Row]:
+    """Yield each name that the file gives a split."""
+    of_file = split_of_file(path)
+    headers, columns = columns_of(sheet)
+    dividing = [number for number, cells in enumerate(columns) if is_split_column(headers[number], cells)]
+    if not (of_file or dividing):
+        return
+    named, found = _pictures_of_rows(path, headers, columns, scope)
+    cells = columns[named] if found else ()
+    dividing = [number for number in dividing if found and number != named]
+    readings = [splits_of_rows(path, sheet, headers[number], columns[number]) for number in dividing]
+    if of_file in HELD_OUT or not dividing:
+        readings.append([of_file] * len(cells))
+    for splits in readings:
+        places = (sheet.locate(path, row) if found[row] == SEVERAL else "" for row in range(len(cells)))
+        yield from _resolved(zip(places, cells, found, splits, strict=True), everything)
+    if of_file:
+        singles = list(sheet.singles.values())
+        if not any(scope.find(singles)):  # as in `cat/7 cat`, where no suffix shows the end of the name
+            singles = [single.partition(" ")[0] for single in singles]
+        places = (f"{path}, line {line}" for line in sheet.singles)
+        yield from _resolved(
+            zip(places, singles, scope.find(singles), [of_file] * len(singles), strict=True), everything
+        )
+
+
+def _pictures_of_rows(
+    path: Path, headers: list[str], columns: list[Sequence[str]], scope: PictureIndex
+) -> tuple[int, list[str | None]]:
+    """Return the column that names pictures, and the picture of each row. There are none if no column does."""
+    if columns:
+        with suppress(AbsentPictures):
+            return picture_column(path, headers, columns, scope)
+    return 0, []
+
+
+def _resolved(rows: Iterable[tuple[str, str, str | None, str | None]], everything: PictureIndex) -> Iterator[_Row]:
+    """A row's whole path counts before a similar one in the folder of its split."""
+    present = set(everything.names)
+    for place, cell, found, split in rows:
+        picture = cell if cell in present else found
+        if picture == SEVERAL and split in HELD_OUT:
+            raise UnusableLabels(f"{place}: several pictures are called {quoted(cell)}: add the folder to its name")
+        if split and (picture or split in HELD_OUT):
+            yield _Row(cell, picture, split)
+
+
+# --- The choice ---
 
 MAX_TABLES: Final = 1000
 """Enough for a table in the folder of each class."""
@@ -113,7 +261,7 @@ def choose_table(
     return choice
 
 
-def _splits_beside(table: Path, folder: Path, files: Sequence[str], pictures: PictureIndex) -> Splits:
+def splits_beside(table: Path, folder: Path, files: Sequence[str], pictures: PictureIndex) -> Splits:
     """Read the splits for a label file that was given as the source. One that is named after a test split has none."""
     if split_of_file(table) in HELD_OUT:
         return Splits()
@@ -159,7 +307,7 @@ def _read(folder: Path, names: Sequence[str], pictures: PictureIndex, layout: La
         is_table = name.lower().endswith(TABLES)
         try:
             sheet = _read_with_splits(path, mention, scope, pictures, read.splits)
-            table = _table_of(path, sheet, scope, held_out=held_out)
+            table = table_of(path, sheet, scope, held_out=held_out)
         except _UnclearSplit:
             raise
         except DataError as error:
@@ -181,7 +329,7 @@ def _read_with_splits(
     path: Path, mention: Mention, scope: PictureIndex, everything: PictureIndex, splits: Splits
 ) -> Sheet:
     """Read a file, and add its splits. Raises _UnclearSplit if it may mark pictures for testing, or else DataError."""
-    _reject_without_parsing(path, mention, everything)
+    reject_without_parsing(path, mention, everything)
     is_of_tests = split_of_file(path) in HELD_OUT and mention is Mention.PRESENT
     is_of_tests = is_of_tests and not any(part_of(name.rpartition("/")[0]) in HELD_OUT for name in scope.names)
     advice = f"To learn without {path.name}, move it out of the folder"

@@ -8,7 +8,7 @@ from typing import Final
 from bitfleet.aggregator.models import evaluation as held_back
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
-from bitfleet.datasets.set_aside import count_set_aside
+from bitfleet.datasets.source_layout import count_set_aside
 from bitfleet.evaluation import Evaluation
 from bitfleet.model import Accuracy
 from bitfleet.protocol.classifier.accuracy import NOT_KNOWN, TOO_FEW, TOO_FEW_ADVICE

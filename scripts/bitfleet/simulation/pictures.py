@@ -12,8 +12,8 @@ from PIL import Image
 
 from bitfleet.common.number_formats import plural
 from bitfleet.datasets import DataError, Dataset, load
+from bitfleet.datasets.array_files import has_idx, read_idx
 from bitfleet.datasets.fit import fit_array, is_grey
-from bitfleet.datasets.idx import has_idx, read_idx
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import StoredArray, StoredFiles, in_fleet
 from bitfleet.protocol.classifier.class_names import is_unsorted, spelled_as

@@ -15,7 +15,7 @@ from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.backup import BackupError, back_up, restore
 from bitfleet.aggregator.storage.tables import BOOT, KeyValue
 from bitfleet.common.files.remembered import MEMORY_FILE, Memory
-from bitfleet.datasets.trained_folds import TRAINED_FOLDS_FILE
+from bitfleet.datasets.stored_folds import TRAINED_FOLDS_FILE
 from bitfleet.edge.storage.files import CAMERA_PICTURES, WORK_FOLDER
 
 

@@ -19,7 +19,7 @@ from support.fleets.real_fleet import agent
 from support.inputs.photographs import photographs
 from support.servers.mqtt_client import eventually
 
-from bitfleet.datasets import fold_order
+from bitfleet.datasets import stored_folds
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.datasets.dataset import Dataset
 from bitfleet.datasets.load import open_source
@@ -472,7 +472,7 @@ def test_after_fine_tuning_all_stages_have_the_same_pictures(folder: Path) -> No
 
 def test_a_device_without_validation_pictures_keeps_its_earlier_figures(folder: Path) -> None:
     date_pictures(folder, 2)
-    fold_order.offer(folder, 1)
+    stored_folds.offer_fold_order(folder, 1)
     before = stages_of(folder)
     assert stages_of(folder, is_trained=True) == before | {"fine-tuned": StageResult("fine-tuned", 0, 0, 0, 3)}
 

@@ -10,7 +10,7 @@ import pytest
 from support.inputs.colours import GREY, RED, UNSURE, contents, paint
 
 from bitfleet.datasets import DataError
-from bitfleet.datasets.set_aside import RECORD_FILE
+from bitfleet.datasets.source_layout import RECORD_FILE
 from bitfleet.edge.commands import classify as classify_module
 from bitfleet.edge.inference import sorting
 

@@ -17,8 +17,7 @@ from support.inputs.colours import BLUE, GREEN, GREY, RED, SPEC, UNSURE, content
 from bitfleet.common.files.formats import OutputError
 from bitfleet.datasets import DataError
 from bitfleet.datasets.labelled_files import labelled_files
-from bitfleet.datasets.set_aside import RECORD_FILE
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import RECORD_FILE, unlabelled_files
 from bitfleet.edge.commands import classify_outputs
 from bitfleet.edge.inference import sorting
 from bitfleet.edge.inference.answers import Answer, Guess

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from bitfleet.datasets.set_aside import RECORD_FILE
+from bitfleet.datasets.source_layout import RECORD_FILE
 from bitfleet.export.check import export_model
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors

@@ -1,6 +1,6 @@
 """Writes the labels of pictures in the formats of several tools.
 
-The sources for camera traps are listed in `datasets.camera_traps`. Label Studio's formats follow the converter of
+The sources for camera traps are listed in `datasets.tool_exports`. Label Studio's formats follow the converter of
 label-studio-sdk 2.1.6, Hugging Face's the folder builder of datasets 5.2, and the guesses megadetector 10.
 """
 

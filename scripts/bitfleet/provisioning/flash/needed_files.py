@@ -18,7 +18,7 @@ from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.datasets.source import StoredArray, StoredFiles
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import unlabelled_files
 from bitfleet.edge.storage.temporary import temporary_folder
 
 _TRIAL_SHAPE: Final = (3, 8, 8)

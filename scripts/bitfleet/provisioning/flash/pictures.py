@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Final
 from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile
 
-from bitfleet.datasets.archive import is_archive, unpacked
+from bitfleet.datasets.archive import UNSTATED_FILE, is_archive, unpacked, unstated_names
 from bitfleet.datasets.class_folders import files_below
 from bitfleet.datasets.load import open_source
-from bitfleet.datasets.zip_names import UNSTATED_FILE, unstated_names
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.provisioning.flash import FlashError

@@ -13,7 +13,7 @@ from bitfleet.aggregator.scheduler.ladder import requests, status
 from bitfleet.aggregator.scheduler.ladder.activity import of_rungs
 from bitfleet.aggregator.storage import stored_models
 from bitfleet.aggregator.storage.tables import Device, Export, Model
-from bitfleet.datasets import fold_order
+from bitfleet.datasets import stored_folds
 from bitfleet.edge.agent.birth import fitting
 from bitfleet.edge.agent.tasks import BASE_FILE, Encoded, Site, _training_task
 from bitfleet.edge.system.cores import usable_cores
@@ -56,7 +56,7 @@ class LoneDevice:
         )
         fleet.join(self.name, birth)
         with fleet.context.store.reading() as session:
-            fold_order.offer(folder, classes.fold_order_of(self.name, classes.with_fold_orders(session)))
+            stored_folds.offer_fold_order(folder, classes.fold_order_of(self.name, classes.with_fold_orders(session)))
 
     def _download(self, digest: str) -> Path:
         (path := self._site.folder / digest).write_bytes(self._fleet.blobs.get(digest))

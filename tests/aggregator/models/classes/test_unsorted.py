@@ -6,7 +6,7 @@ import pytest
 
 from bitfleet.aggregator.models.classes import Proposal
 from bitfleet.aggregator.models.classes.growing import GrowingList, begun
-from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.datasets.source_layout import unlabelled_files
 
 PETS = GrowingList.of(("cat", "dog"), 10)
 

@@ -1,9 +1,4 @@
-"""The folds that a device's pictures were in when it fine-tuned (BF-240).
-
-Folds follow from names and dates, and so may change with any new file. This record keeps the pictures that a backbone
-has learned from out of its validation. A picture is known by the digest of its file, and is never forgotten, because
-it may be deleted and come back.
-"""
+"""What a device stores to keep its folds steady (BF-240), in the work folder, where the trainer and camera read it."""
 
 import os
 from collections import Counter
@@ -16,8 +11,49 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
+from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets.dataset import Numbers
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
+from bitfleet.protocol.wire.messages import FOLD_ORDERS
+
+# --- The fold order ---
+# It is settled when days or objects are first found, so that no training picture becomes a validation picture later.
+
+OFFERED_ORDER_FILE: Final = "fold-order.offered"
+ORDER_FILE: Final = "fold-order"
+FEW_GROUPS: Final = 3
+"""A device that begins with more uses order 0. Objects that several devices have then stay in one fold."""
+
+
+def offer_fold_order(folder: Path, order: int) -> None:
+    if order:
+        folder.mkdir(parents=True, exist_ok=True)
+        write_atomic(folder / OFFERED_ORDER_FILE, b"%d" % order)
+
+
+def fold_order_for(folder: Path, groups: int) -> int:
+    """Return the order for a device that has this many days or objects."""
+    return _read_order(folder / ORDER_FILE, _read_order(folder / OFFERED_ORDER_FILE, 0) if groups <= FEW_GROUPS else 0)
+
+
+def settle_fold_order(folder: Path, groups: int) -> None:
+    if (folder / OFFERED_ORDER_FILE).exists():
+        with suppress(OSError):  # a full disk must not fail the task
+            write_atomic(folder / ORDER_FILE, b"%d" % fold_order_for(folder, groups))
+            (folder / OFFERED_ORDER_FILE).unlink()
+
+
+def _read_order(path: Path, default: int) -> int:
+    try:
+        return int(path.read_bytes()) % FOLD_ORDERS
+    except (OSError, ValueError):
+        return default
+
+
+# --- The folds that the pictures were in when the device fine-tuned ---
+# Folds follow from names and dates, and so may change with any new file. This record keeps the pictures that a backbone
+# has learned from out of its validation. A picture is known by the digest of its file, and is never forgotten, because
+# it may be deleted and come back.
 
 TRAINED_FOLDS_FILE: Final = "trained-folds"
 ASSUMED_FOLDS_FILE: Final = "trained-folds.assumed"
