@@ -45,22 +45,21 @@ def service_command(arguments: list[str]) -> Callable[[], None] | None:
 def _serve(file: Path) -> None:
     with importing():
         from bitfleet.edge.agent.service import serve
-        from bitfleet.edge.commands.settings import start_of
+        from bitfleet.edge.commands.starting import start_of
 
     serve(start_of(file, None, {}))
 
 
 def _wake(file: Path) -> None:
     with importing():
-        from bitfleet.edge.commands.settings import start_of
-        from bitfleet.edge.commands.wake import wake
+        from bitfleet.edge.commands.starting import start_of, wake
 
     wake(start_of(file, None, {}))
 
 
 def _show_problem(error: Exception) -> int:
     """Show on the board that the user has to act, and return the exit code."""
-    from bitfleet.edge.agent.updating.slots import Launch, Role
+    from bitfleet.edge.agent.slots import Launch, Role
     from bitfleet.edge.settings.config import default_device
     from bitfleet.edge.system.waiting import Waiting, for_operator
 

@@ -11,36 +11,32 @@ from pathlib import Path
 from urllib3 import PoolManager
 
 from bitfleet.common.entry_points import load_installed
-from bitfleet.edge.agent.agent_account import AgentAccount
+from bitfleet.edge.agent.agent_update import Updater
 from bitfleet.edge.agent.backends import Backends
-from bitfleet.edge.agent.budgeting import Budgeting
+from bitfleet.edge.agent.budgeting import AgentAccount, Budgeting
 from bitfleet.edge.agent.context import Device, Fleet, Health, Models, Work
 from bitfleet.edge.agent.energy_ledger import Counts, EnergyLedger
 from bitfleet.edge.agent.gates import CrashLoop, Gate, QuietHoursGate, Rescue, TemperatureGate
+from bitfleet.edge.agent.mask_sums import OpenedRounds
 from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.agent.power import Power
 from bitfleet.edge.agent.pricing import Pricing
+from bitfleet.edge.agent.slots import Launch, Slots
 from bitfleet.edge.agent.telemetry import RecentLog, current_cost
-from bitfleet.edge.agent.updating.slots import Launch, Slots
-from bitfleet.edge.agent.updating.updater import Updater
-from bitfleet.edge.connection.downloads import Broadcasts, Downloads
+from bitfleet.edge.connection.downloads import Broadcasts, Downloads, weight_sources
+from bitfleet.edge.connection.join import Renewal
 from bitfleet.edge.connection.locator import Locator
 from bitfleet.edge.connection.membership import Membership, device_key
 from bitfleet.edge.connection.mqtt import Address
-from bitfleet.edge.connection.renewal import Renewal
 from bitfleet.edge.connection.trust import Trust
 from bitfleet.edge.inference.kernel_choice import timed_session
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.measure.meters.above_idle import AboveIdle
 from bitfleet.edge.measure.meters.choose import open_meter
-from bitfleet.edge.measure.meters.pausable import PausableMeter
+from bitfleet.edge.measure.meters.views import AboveIdle, PausableMeter
 from bitfleet.edge.settings.config import ENGINE, Config
 from bitfleet.edge.storage.files import BACKGROUND_FOLDER, HELPER_FOLDER, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import Lifecycle
-from bitfleet.edge.storage.opened_rounds import OpenedRounds
+from bitfleet.edge.storage.journal import Journal, Lifecycle
 from bitfleet.edge.storage.outbox import Outbox, Residuals
-from bitfleet.edge.storage.weight_sources import weight_sources
 from bitfleet.edge.system.account import Account
 from bitfleet.edge.system.board import read_temperature_c
 from bitfleet.edge.system.waiting import Waiting

@@ -9,7 +9,7 @@ import shutil
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile
 from math import inf
@@ -18,20 +18,24 @@ from threading import Event
 from typing import Final
 
 from bitfleet.common.memory import release_memory
-from bitfleet.edge.agent.retiming import Retiming
 from bitfleet.edge.inference import providers
 from bitfleet.edge.inference.backend import InUse
 from bitfleet.edge.inference.kernel_choice import chosen_session, describe_machine
 from bitfleet.edge.inference.providers import VERDICT_FILE, Engine, ProviderFailed, verdict_in
 from bitfleet.edge.inference.runtime import ModelSlot, Runtime, model_path
 from bitfleet.edge.inference.session import INPUT_NAME, ModelRefused, metadata
-from bitfleet.edge.measure.disturbance import disturbance, is_disturbed
 from bitfleet.edge.measure.history import costs_for_birth
 from bitfleet.edge.measure.meters.base import Meter
-from bitfleet.edge.measure.on_provider import Trial
-from bitfleet.edge.measure.pauses import time_after_pause
 from bitfleet.edge.measure.pictures import pictures_for
-from bitfleet.edge.measure.quick import _cost_of_calls, _log_remarks, read_idle_power
+from bitfleet.edge.measure.quick import (
+    cost_of_calls,
+    disturbance,
+    is_disturbed,
+    log_remarks,
+    read_idle_power,
+    time_after_pause,
+)
+from bitfleet.edge.measure.trial import Trial
 from bitfleet.edge.settings.config import AUTO, Config
 from bitfleet.edge.storage.files import MODELS_FOLDER, write_public
 from bitfleet.edge.storage.journal import Journal
@@ -41,6 +45,33 @@ from bitfleet.edge.system.stopwatch import Calls, repeat
 from bitfleet.protocol.costs.backends import CPU, Choice, choose
 from bitfleet.protocol.costs.picture_price import BookedPrice, scale_timing
 from bitfleet.protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, Cost
+
+FIRST_PAUSE_S: Final = 300.0
+LONGEST_PAUSE_S: Final = 86_400.0
+"""The pause doubles up to this, so that a board that is always busy does not keep timing."""
+
+
+@dataclass
+class Retiming:
+    """The schedule for one kind of timing."""
+
+    due_s: float = inf
+    pause_s: float = FIRST_PAUSE_S
+
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() >= self.due_s
+
+    def postpone(self) -> None:
+        """Call this before each timing, so that one that fails is not repeated at once."""
+        self.due_s = time.monotonic() + self.pause_s
+        self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S)
+
+    def cancel(self) -> None:
+        """Call this after a timing that was not disturbed."""
+        self.due_s = inf
+        self.pause_s = FIRST_PAUSE_S
+
 
 log = logging.getLogger(__name__)
 
@@ -265,8 +296,8 @@ class Backends:
         if backend.provider == CPU:  # waiting for an accelerator is its work
             self._waited = max(self._waited, calls.waited)
             why_disturbed = disturbance(self._waited)
-        cost = _cost_of_calls(run, calls, self._meter, why_disturbed)
-        _log_remarks(f"{backend.precision} on {Choice(backend.provider, backend.threads)}", cost)
+        cost = cost_of_calls(run, calls, self._meter, why_disturbed)
+        log_remarks(f"{backend.precision} on {Choice(backend.provider, backend.threads)}", cost)
         latency_ms = cost.latency_ms
         if self._config.max_latency_ms:  # otherwise nothing depends on it, and a sleeping board would stay on for it
             latency_ms = max(latency_ms, time_after_pause(run, is_on_cpu=backend.provider == CPU))

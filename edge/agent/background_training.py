@@ -4,7 +4,7 @@ It has its own lane: a worker, a trainer process, an outbox and a place in the j
 says what is wanted, and `advance` stops or starts work to match. The trainer pauses while the agent computes something
 else, which keeps that fast and the energy of the two apart. It also pauses while its budget has no energy for it.
 
-If the memory is too small for both, the trainer also swaps out for other work (`edge.agent.policy.memory_turns`).
+If the memory is too small for both, the trainer also swaps out for other work (`edge.agent.policy`).
 """
 
 import logging
@@ -22,16 +22,26 @@ from bitfleet.edge.agent.gates import first_closed
 from bitfleet.edge.agent.local_update import Trained, make_update
 from bitfleet.edge.agent.memory_plan import paused_trainer_limit_bytes
 from bitfleet.edge.agent.offers import can_resume, check_offer, decline, decline_for_energy, reason_for
-from bitfleet.edge.agent.policy.memory_turns import Claim, MemoryTurn, Training
-from bitfleet.edge.agent.policy.offers import Admission, admit
-from bitfleet.edge.agent.policy.snapshot import Energy, Run, Tasks
-from bitfleet.edge.agent.policy.work import Course, Demand, Turns, steer, steered
+from bitfleet.edge.agent.policy import (
+    Admission,
+    Claim,
+    Course,
+    Demand,
+    Energy,
+    MemoryTurn,
+    Run,
+    Tasks,
+    Training,
+    Turns,
+    admit,
+    steer,
+    steered,
+)
 from bitfleet.edge.agent.tasks import TaskDeclined
 from bitfleet.edge.agent.uploader import Uploader
 from bitfleet.edge.connection.locator import Locator
-from bitfleet.edge.measure.meters.pausable import PausableMeter
-from bitfleet.edge.storage.journal import Task
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.measure.meters.views import PausableMeter
+from bitfleet.edge.storage.journal import Lifecycle, Task
 from bitfleet.edge.storage.outbox import Entry
 from bitfleet.edge.system.credit import saving_s
 from bitfleet.edge.training.task import Progress

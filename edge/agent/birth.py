@@ -13,15 +13,14 @@ from bitfleet.datasets.stored_folds import ASSUMED_FOLDS_FILE
 from bitfleet.edge.agent.assembly import AgentParts
 from bitfleet.edge.agent.classes import announced
 from bitfleet.edge.agent.context import Device
+from bitfleet.edge.agent.mask_sums import OpenedRounds
 from bitfleet.edge.agent.memory_plan import agent_memory_bytes
 from bitfleet.edge.camera import status
 from bitfleet.edge.measure.meters.base import Accuracy
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.storage.opened_rounds import OpenedRounds
-from bitfleet.edge.system.binaries import installed_version
+from bitfleet.edge.system.binaries import cost_of_missing_kernels, installed_version
 from bitfleet.edge.system.board import processor
 from bitfleet.edge.system.budget import above_idle_j, read_offered
-from bitfleet.edge.system.kernels import cost_of_missing_kernels
 from bitfleet.edge.training.process import TRAINABLE, can_train, has_engine
 from bitfleet.protocol.classifier import feature_sums, flips, model_labelled, site, sums_patch
 from bitfleet.protocol.codec.recipe import STAGES

@@ -19,15 +19,14 @@ from bitfleet.edge.agent.gates import Gate
 from bitfleet.edge.agent.power import Power
 from bitfleet.edge.agent.telemetry import RecentLog, Reporter
 from bitfleet.edge.connection.downloads import Broadcasts, Downloads
+from bitfleet.edge.connection.join import Renewal
 from bitfleet.edge.connection.link import Link
 from bitfleet.edge.connection.locator import Locator
 from bitfleet.edge.connection.mqtt import Address, LinkError
-from bitfleet.edge.connection.renewal import Renewal
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.measure.meters.base import Accuracy, Energy, Meter
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import Lifecycle, check_move
+from bitfleet.edge.storage.journal import Journal, Lifecycle, check_move
 from bitfleet.edge.storage.outbox import Outbox, Residuals
 from bitfleet.edge.system.waiting import Waiting
 from bitfleet.edge.training.process import Trainer

@@ -20,7 +20,7 @@ from bitfleet.common.number_formats import plural
 from bitfleet.datasets.site_pictures import Sample
 from bitfleet.edge.agent.context import AgentContext, Models, Work
 from bitfleet.edge.agent.local_update import compute
-from bitfleet.edge.agent.transient_files import transient_folder
+from bitfleet.edge.agent.memory_plan import transient_folder
 from bitfleet.edge.connection.downloads import DownloadError
 from bitfleet.edge.inference.carrying_over import carry_over, keep_unchanged
 from bitfleet.edge.inference.runtime import model_path

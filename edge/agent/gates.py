@@ -7,9 +7,8 @@ from datetime import datetime
 from typing import Final, Protocol, Self
 
 from bitfleet.common.hours import Hours
-from bitfleet.edge.agent.updating.slots import Role, Slots
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.agent.slots import Role, Slots
+from bitfleet.edge.storage.journal import Journal, Lifecycle
 from bitfleet.edge.system.board import boot_id
 from bitfleet.protocol.wire.messages import DeclineReason
 

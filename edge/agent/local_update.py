@@ -12,16 +12,15 @@ from pathlib import Path
 import numpy as np
 
 from bitfleet.edge.agent.context import Device, Models, Work
-from bitfleet.edge.agent.memory_plan import trainer_bytes, weight_files_bytes
+from bitfleet.edge.agent.memory_plan import trainer_bytes, transient_folder, weight_files_bytes
 from bitfleet.edge.agent.tasks import STEPS, Encoded, Site, TaskDeclined
-from bitfleet.edge.agent.transient_files import transient_folder
 from bitfleet.edge.connection.downloads import BaseModels
 from bitfleet.edge.inference.runtime import model_path
 from bitfleet.edge.inference.session import metadata
 from bitfleet.edge.measure.meters.base import Energy, Span
-from bitfleet.edge.storage import residual_bytes
+from bitfleet.edge.storage import outbox
 from bitfleet.edge.storage.files import has_digest
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle
 from bitfleet.edge.storage.outbox import Entry
 from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
@@ -122,7 +121,7 @@ def _keep_sample(path: Path, offer: Offer, result: TrainingResult) -> None:
     """Keep the first update of a fine-tuning run for `bitfleet agent codecs`, at one byte per weight."""
     if len(offer.steps) == 1 or not path.exists():
         with suppress(OSError):  # a full disk must not fail the task
-            write_result(path, replace(result, tensors=residual_bytes.encode(result.tensors)))
+            write_result(path, replace(result, tensors=outbox.quantize_residual(result.tensors)))
 
 
 def _site(device: Device, work: Work, models: Models) -> Site:

@@ -33,20 +33,19 @@ from bitfleet.edge.agent.mask_sums import MaskSums
 from bitfleet.edge.agent.model_update import ModelUpdate
 from bitfleet.edge.agent.offers import has_valid_names
 from bitfleet.edge.agent.pictures import FolderWatch
-from bitfleet.edge.agent.policy.work import Demand, demand_of
+from bitfleet.edge.agent.policy import Demand, demand_of
+from bitfleet.edge.agent.power import Activity, WakeSession
 from bitfleet.edge.agent.scheduler import Scheduler
-from bitfleet.edge.agent.stay import Activity, WakeSession
 from bitfleet.edge.agent.telemetry import Reporter
 from bitfleet.edge.agent.training_tasks import TrainingTasks
 from bitfleet.edge.agent.uploader import Revoked, Uploader
-from bitfleet.edge.connection.connection_errors import JOIN
+from bitfleet.edge.connection.failures import JOIN
 from bitfleet.edge.connection.join import join_command
 from bitfleet.edge.connection.link import Link
 from bitfleet.edge.connection.locator import Moved
 from bitfleet.edge.connection.mqtt import LinkError
-from bitfleet.edge.storage.lifecycle import GATED, Lifecycle
-from bitfleet.edge.system.power.traffic import Allowance
-from bitfleet.edge.system.power.wakes import Outcome
+from bitfleet.edge.storage.journal import GATED, Lifecycle
+from bitfleet.edge.system.power.schedule import Allowance, Outcome
 from bitfleet.edge.system.waiting import Watchdog, for_operator
 from bitfleet.edge.training.task import Progress
 from bitfleet.protocol.errors import LocalProtocolError

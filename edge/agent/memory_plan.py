@@ -1,19 +1,48 @@
 """How the agent, its trainer, its other work and a camera share the device's memory."""
 
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from math import prod
+from pathlib import Path
 from typing import Final
 
 import numpy as np
 
 from bitfleet.common.memory import usable_memory_bytes
-from bitfleet.edge.agent.transient_files import fit_in_memory
 from bitfleet.edge.settings.config import Config
+from bitfleet.edge.storage.temporary import remove_abandoned, temporary_folder
 from bitfleet.edge.system.cores import usable_cores
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import AGENT_BYTES, PROCESS_BYTES, peak_bytes
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import parse_several
 from bitfleet.protocol.wire.messages import Offer
+
+# --- Files that only pass between the agent and its trainer ---
+# They stay in memory if they fit, which spares the SD card.
+
+SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 (each use creates a private folder in it)
+FREE_FACTOR: Final = 2
+"""The files take at most half of the free space, because other programs use it too."""
+
+
+def fit_in_memory(file_bytes: int, trainer_bytes: int) -> bool:
+    return AGENT_BYTES + trainer_bytes + file_bytes <= usable_memory_bytes()
+
+
+@contextmanager
+def transient_folder(fallback: Path, file_bytes: int, trainer_bytes: int = 0) -> Iterator[Path]:
+    """Yield a temporary folder in memory, or `fallback` if the files would not fit beside the trainer."""
+    with ExitStack() as stack:
+        folder = fallback
+        with suppress(OSError):  # macOS has no such file system
+            remove_abandoned(SHARED_MEMORY)  # a killed agent's files would count as used space
+            has_space = FREE_FACTOR * file_bytes <= shutil.disk_usage(SHARED_MEMORY).free
+            if has_space and fit_in_memory(file_bytes, trainer_bytes):
+                folder = stack.enter_context(temporary_folder(SHARED_MEMORY))
+        yield folder
+
 
 CAMERA_BYTES: Final = 96 << 20
 """A camera's process, without the libraries that it shares with the agent."""

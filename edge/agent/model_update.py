@@ -13,17 +13,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from bitfleet.edge.agent import policy
 from bitfleet.edge.agent.backends import Backends
 from bitfleet.edge.agent.context import AgentContext, Models
-from bitfleet.edge.agent.policy import payment
-from bitfleet.edge.agent.policy.payment import Payment
-from bitfleet.edge.agent.policy.snapshot import Energy, Installed
+from bitfleet.edge.agent.policy import Energy, Installed, Payment
 from bitfleet.edge.camera import status
 from bitfleet.edge.inference.runtime import ModelSlot, model_path
 from bitfleet.edge.inference.session import PERSONAL_SUFFIX, ModelRefused, PersonalClassifier
 from bitfleet.edge.measure.meters.base import Meter
-from bitfleet.edge.storage.journal import Evaluation
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Evaluation, Lifecycle
 from bitfleet.edge.system.credit import has_surplus
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.backends import CPU
@@ -81,8 +79,8 @@ class ModelUpdate:
         record = self._context.journal.record
         slot = self._models.runtime.current
         installed = Installed(slot.version, slot.precision) if slot else None
-        paid_from = payment.of_model(offer, installed, self._known_costs(offer), record.labelled_in)
-        if payment.can_pay(paid_from, energy):
+        paid_from = policy.payment_for_model(offer, installed, self._known_costs(offer), record.labelled_in)
+        if policy.can_pay(paid_from, energy):
             self._offer = None
             self.payment = paid_from
             self.is_fetching = True

@@ -7,10 +7,8 @@ from typing import Final
 
 from bitfleet.edge.agent.classes import objection
 from bitfleet.edge.agent.context import AgentContext, Device
-from bitfleet.edge.agent.policy.offers import energy_retry_s
-from bitfleet.edge.agent.policy.snapshot import Energy
-from bitfleet.edge.agent.tasks import TaskDeclined
-from bitfleet.edge.agent.voting import objection_to_helpers
+from bitfleet.edge.agent.policy import Energy, energy_retry_s
+from bitfleet.edge.agent.tasks import TaskDeclined, objection_to_helpers
 from bitfleet.edge.connection.downloads import DownloadError
 from bitfleet.edge.storage.journal import Task
 from bitfleet.edge.storage.outbox import OutboxFull

@@ -203,8 +203,11 @@ class OwnPictures:
         folder = _identity(config.data)
         from bitfleet.datasets.source import StoredFiles, _ScannedFiles  # noqa: PLC0415
         from bitfleet.datasets.source_levels import files_of  # noqa: PLC0415
-        from bitfleet.edge.agent.listing import Listing  # noqa: PLC0415 (these load Pillow)
-        from bitfleet.edge.agent.vanished_classes import known_classes, vanished_classes  # noqa: PLC0415
+        from bitfleet.edge.agent.listing import (  # noqa: PLC0415
+            Listing,
+            known_classes,
+            vanished_classes,
+        )
 
         listing = None
         try:
@@ -248,7 +251,7 @@ class OwnPictures:
 
     def _time_reading(self, files: Sequence[Path], state: bytes, shape: Shape) -> None:
         """This is a part of the scan, because nothing else may wait for a share."""
-        from bitfleet.edge.measure.reading import time_reading  # noqa: PLC0415 (it loads Pillow)
+        from bitfleet.edge.measure.pictures import time_reading  # noqa: PLC0415 (it loads Pillow)
 
         record = self._journal.record
         channels, height, width = shape

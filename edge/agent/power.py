@@ -1,17 +1,17 @@
-"""The agent's view of its battery and its metered link: whether it may train, and whether it stays connected."""
+"""The agent's view of its battery and its metered link: whether it may train, and how long it stays connected."""
 
 import logging
 import time
 from collections.abc import Callable
+from enum import Enum, auto
 from typing import Final
 
 from bitfleet.edge.agent.gates import MINUTE_S, Closed
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.storage.lifecycle import Lifecycle
-from bitfleet.edge.system.power import halt, policy, traffic, wakes
-from bitfleet.edge.system.power.battery import Battery
-from bitfleet.edge.system.power.traffic import Allowance
-from bitfleet.edge.system.power.wakes import Outcome
+from bitfleet.edge.storage.journal import Lifecycle
+from bitfleet.edge.system.power import policy, schedule, supply
+from bitfleet.edge.system.power.schedule import Allowance, Outcome
+from bitfleet.edge.system.power.supply import Battery
 from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.wire.messages import DeclineReason
 
@@ -45,7 +45,7 @@ class Power:
         self._monotonic = monotonic
         self.is_once = once
         self.battery = Battery(config, clock)
-        self._traffic = traffic.load(config.state_dir)
+        self._traffic = schedule.load_traffic(config.state_dir)
         self._saved_bytes = self._traffic.used_bytes
         self._counted_bytes: int | None = None
         self._counted_s = monotonic()
@@ -54,7 +54,7 @@ class Power:
         self._allowance = self.allowance
         self._look()
         if not self.sync_s:
-            wakes.make_due(config.state_dir)  # the fleet must hear of it when the device starts to sleep
+            schedule.make_due(config.state_dir)  # the fleet must hear of it when the device starts to sleep
 
     def advance(self, total_bytes: int) -> bool:
         """Count traffic, and read the gauge if that is due. Returns whether the birth message has changed."""
@@ -71,17 +71,20 @@ class Power:
             outcome = Outcome.QUIET
         folder = self._config.state_dir
         sync_s = min(self.sync_s, max(DAY_S, self._config.sync_s))
-        wakes.save(
-            folder, wakes.synchronized(wakes.load(folder), outcome, self._clock(), self.battery.next_sleep_s, sync_s)
+        schedule.save_wakes(
+            folder,
+            schedule.synchronized(
+                schedule.load_wakes(folder), outcome, self._clock(), self.battery.next_sleep_s, sync_s
+            ),
         )
 
     def close(self) -> None:
         if self._config.metered_mb_per_month:
-            traffic.save(self._config.state_dir, self._traffic)
+            schedule.save_traffic(self._config.state_dir, self._traffic)
 
     @property
     def allowance(self) -> Allowance:
-        return traffic.allowance(self._traffic, self._config.metered_mb_per_month, self._clock())
+        return schedule.allowance(self._traffic, self._config.metered_mb_per_month, self._clock())
 
     def check(self) -> Closed | None:
         supply = self.battery.supply
@@ -105,7 +108,7 @@ class Power:
         battery.look()
         self._due_s = self._monotonic() + LOOK_EVERY_S
         self._allowance = self.allowance
-        self.sync_s = traffic.pause_s(self._traffic, self._config.metered_mb_per_month, self._clock())
+        self.sync_s = schedule.pause_s(self._traffic, self._config.metered_mb_per_month, self._clock())
         if self.is_once:
             self.sync_s = max(self.sync_s, self._config.sync_s, battery.next_sleep_s, 1.0)
         low = f"its battery is below {battery.supply.reserve_percent:.0f} %"
@@ -118,7 +121,7 @@ class Power:
             self._faults["gauge"] = ""  # a birth holds eight faults, and the agent's other parts have five
 
     def _note_sleep(self) -> None:
-        problem = halt.problem(self._config)
+        problem = supply.sleep_problem(self._config)
         if problem and problem != self._faults.get("sleep"):
             log.warning("device %s: %s", self._config.device, problem)
         self._faults["sleep"] = problem
@@ -127,14 +130,71 @@ class Power:
         if not self._config.metered_mb_per_month:
             return
         now_s = self._monotonic()
-        more_bytes = traffic.CONNECTED_BYTES_PER_S * (now_s - self._counted_s)
+        more_bytes = schedule.CONNECTED_BYTES_PER_S * (now_s - self._counted_s)
         if self._counted_bytes is None:
-            more_bytes += traffic.CONNECTION_BYTES
+            more_bytes += schedule.CONNECTION_BYTES
         else:
-            more_bytes += traffic.PACKET_FACTOR * (total_bytes - self._counted_bytes)
+            more_bytes += schedule.PACKET_FACTOR * (total_bytes - self._counted_bytes)
         self._counted_bytes = total_bytes
         self._counted_s = now_s
-        self._traffic = traffic.counted(self._traffic, self._clock(), more_bytes)
+        self._traffic = schedule.counted(self._traffic, self._clock(), more_bytes)
         if abs(self._traffic.used_bytes - self._saved_bytes) >= SAVE_EVERY_BYTES:
             self._saved_bytes = self._traffic.used_bytes
             self.close()
+
+
+# --- When an agent that does not stay connected has finished ---
+
+QUIET_S: Final = 3.0
+"""The aggregator answers a birth, and opens a round for a device that has returned, within this time."""
+AFTER_WORK_S: Final = 10.0
+"""Time for the aggregator to solve a classifier and to export it."""
+PATIENCE_S: Final = 30.0
+"""The wait for Wi-Fi after a boot, for a receipt, and for a new fleet to open its first round."""
+LONGEST_S: Final = 2 * 3600.0
+"""Only an agent update may take longer."""
+
+
+class Activity(Enum):
+    """What the agent is doing."""
+
+    NOTHING = auto()
+    WAITING = auto()
+    """For a receipt, or for its first model."""
+    TRANSFERRING = auto()
+    WORKING = auto()
+    UPDATING = auto()
+
+
+class WakeSession:
+    """One connection of a device that sleeps. Times are monotonic."""
+
+    def __init__(self, now_s: float) -> None:
+        self._began_s = now_s
+        self._active_s = now_s
+        self._has_worked = False
+        self._was_reachable = False
+
+    def on_message(self, now_s: float) -> None:
+        self._active_s = now_s
+
+    def outcome(self, activity: Activity, now_s: float, *, is_reachable: bool) -> Outcome | None:
+        """Return how the stay has ended, or None if it goes on."""
+        self._has_worked |= activity in {Activity.WORKING, Activity.UPDATING}
+        if activity not in {Activity.NOTHING, Activity.WAITING} or (is_reachable and not self._was_reachable):
+            self._active_s = now_s
+        self._was_reachable |= is_reachable
+        if activity is Activity.UPDATING:
+            return None
+        if now_s - self._began_s > LONGEST_S:
+            return Outcome.WORKED
+        quiet_s = now_s - self._active_s
+        if not is_reachable:
+            return Outcome.UNREACHABLE if quiet_s > PATIENCE_S else None
+        if activity is Activity.WAITING:
+            wait_s = PATIENCE_S
+        else:
+            wait_s = AFTER_WORK_S if self._has_worked else QUIET_S
+        if quiet_s <= wait_s:
+            return None
+        return Outcome.WORKED if self._has_worked else Outcome.QUIET

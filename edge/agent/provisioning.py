@@ -17,7 +17,7 @@ import urllib3
 
 from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import NotText, text_of
-from bitfleet.edge.connection.backoff import delays_s
+from bitfleet.edge.connection.failures import delays_s
 from bitfleet.edge.connection.join import (
     JoinError,
     OtherFleet,
@@ -43,8 +43,7 @@ from bitfleet.edge.connection.trust import AUTHORITY, Trust, TrustError
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config, default_device
 from bitfleet.edge.storage.files import remove
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import MEMBER, Lifecycle
+from bitfleet.edge.storage.journal import MEMBER, Journal, Lifecycle
 from bitfleet.edge.system.board import clock_is_unset, local_time
 from bitfleet.edge.system.waiting import Waiting
 from bitfleet.protocol.wire.membership import split_token

@@ -3,20 +3,17 @@
 from dataclasses import dataclass
 from functools import partial
 
+from bitfleet.edge.agent import policy
 from bitfleet.edge.agent.agent_update import AgentUpdate
 from bitfleet.edge.agent.background_training import BackgroundTraining
 from bitfleet.edge.agent.context import AgentContext, Health
 from bitfleet.edge.agent.evaluation import Evaluator
 from bitfleet.edge.agent.mask_sums import MaskSums
 from bitfleet.edge.agent.model_update import ModelUpdate
-from bitfleet.edge.agent.policy import work
-from bitfleet.edge.agent.policy.memory_turns import Claim
-from bitfleet.edge.agent.policy.payment import Payment, can_pay
-from bitfleet.edge.agent.policy.snapshot import Foreground, Ready
-from bitfleet.edge.agent.policy.work import Next
+from bitfleet.edge.agent.policy import Claim, Foreground, Next, Payment, Ready, can_pay
 from bitfleet.edge.agent.training_tasks import TrainingTasks
 from bitfleet.edge.agent.uploader import Uploader
-from bitfleet.edge.storage.lifecycle import GATED, Lifecycle
+from bitfleet.edge.storage.journal import GATED, Lifecycle
 from bitfleet.edge.training.process import Trainer
 from bitfleet.protocol.wire.spending import Use
 
@@ -70,18 +67,18 @@ class Scheduler:
         if self.evaluator.running:
             other = self._next()
             energy = self.health.budgeting.energy
-            lacks_energy = work.stops_features(self.model_update.payment, energy, self.evaluator.progress)
+            lacks_energy = policy.stops_features(self.model_update.payment, energy, self.evaluator.progress)
             if lacks_energy or (other is not None and other.is_urgent):
                 self.evaluator.interrupt()
 
     def advance_training(self, *, is_resumed: bool) -> None:
         foreground = self.foreground
-        may_start = is_resumed and work.may_start_training(foreground) and not self.health.power.check()
+        may_start = is_resumed and policy.may_start_training(foreground) and not self.health.power.check()
         self.training.decide(self._memory_claim, is_gated=foreground.is_gated, may_start=may_start)
         if self.training.needs_all_memory:
             self.trainer.stop()
         was_running = self.training.is_running
-        self.training.advance(work.demand_of(foreground))
+        self.training.advance(policy.demand_of(foreground))
         if self.training.is_running and not was_running and not self.context.worker.busy:
             self.trainer.stop()  # an idle process would take memory from the training
 
@@ -127,7 +124,7 @@ class Scheduler:
             evaluation=self.evaluator.ready and can_pay(self.model_update.payment, energy),
             timing=self.model_update.is_comparison_due and not self.health.power.is_once,  # or each wake would
         )
-        return work.next_work(ready, energy, is_training=self.training.is_running)
+        return policy.next_work(ready, energy, is_training=self.training.is_running)
 
     def _start(self, chosen: Next | None) -> None:
         match chosen:

@@ -21,21 +21,20 @@ from bitfleet.common.urls import without_login
 from bitfleet.edge.agent.assembly import assembled, open_journal
 from bitfleet.edge.agent.loop import RETRY_S, Agent, TokenAvailable
 from bitfleet.edge.agent.pictures import withdraw
-from bitfleet.edge.agent.power import LOOK_EVERY_S
+from bitfleet.edge.agent.power import LOOK_EVERY_S, PATIENCE_S
 from bitfleet.edge.agent.provisioning import Provisioner
-from bitfleet.edge.agent.stay import PATIENCE_S
-from bitfleet.edge.agent.updating.slots import Launch
+from bitfleet.edge.agent.slots import Launch
 from bitfleet.edge.connection.locator import Moved
 from bitfleet.edge.connection.membership import Membership, MembershipError, device_key, leave_fleet, save_membership
 from bitfleet.edge.connection.sharing import share_with_users
 from bitfleet.edge.connection.trust import DOWNLOADS
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.settings.starting import AgentStart
+from bitfleet.edge.settings.finding import AgentStart
 from bitfleet.edge.storage.files import MEMBERSHIP_FILE, exclusive_lock
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.storage.permissions import close_private_files, is_shared
 from bitfleet.edge.system.memory import MEMORY_LIMIT_ADVICE, limits_memory
-from bitfleet.edge.system.power import traffic, wakes
+from bitfleet.edge.system.power import schedule
 from bitfleet.edge.system.waiting import ALIVE, READY, notify
 
 log = logging.getLogger(__name__)
@@ -93,8 +92,10 @@ def _for_at_most(patience_s: float, wait: Callable[[float], bool]) -> Callable[[
 
 def _wait_for_allowance(settings: Config, signals: "_Signals") -> bool:
     """Stay off a metered link for as long as its limit demands. Returns False if the program is stopped first."""
-    used = traffic.load(settings.state_dir)
-    while traffic.pause_s(used, settings.metered_mb_per_month, time.time()) and not wakes.must_connect(settings, 0.0):
+    used = schedule.load_traffic(settings.state_dir)
+    while schedule.pause_s(used, settings.metered_mb_per_month, time.time()) and not schedule.must_connect(
+        settings, 0.0
+    ):
         notify("STATUS=waits for the metered link's allowance")
         if signals.wait(LOOK_EVERY_S):
             return False

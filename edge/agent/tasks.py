@@ -5,9 +5,10 @@ produces the same bytes, and the aggregator cannot count it twice. Simulations r
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from hashlib import sha256
+from os import urandom
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -15,21 +16,82 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from bitfleet.datasets.source_layout import unlabelled_files
-from bitfleet.edge.agent.voting import masked_sums_of, masked_vote, vote
 from bitfleet.edge.connection.downloads import DownloadError, take_file
 from bitfleet.edge.storage.files import has_digest
 from bitfleet.edge.storage.held_out_files import fetch_classifiers
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
 from bitfleet.edge.training.task import Teaching, TrainingResult, TrainingTask, Turning, read_tensors, write_tensors
 from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.codec.payload import Header, decode, encode_with_feedback
 from bitfleet.protocol.costs.energy import MOMENT_PICTURES
 from bitfleet.protocol.errors import ExpectedError, RemoteProtocolError
 from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.model.rungs import DEFAULT_RUNG_COUNT
+from bitfleet.protocol.privacy import masked_payloads, votes
+from bitfleet.protocol.privacy.masked_payloads import MaskedSumsHeader, mask_votes, terms_of, terms_of_sums
+from bitfleet.protocol.privacy.masks import SEED_BYTES
+from bitfleet.protocol.privacy.sealing import LENGTHS, Origin, check_helper
+from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import DeclineReason, Offer, Teacher
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.tasks import TaskKind, base_content_of, content_of, is_tuning, update_architecture
+
+# --- Votes and masks ---
+# Masks hide a device's votes on its update (BF-115, BF-120 to BF-122) and its feature sums (BF-136) from the
+# aggregator. Each call draws new votes and masks, so only the result of one call may ever be sent.
+
+
+def vote(offer: Offer, update: Tensors) -> bytes:
+    """The payload of an update's votes."""
+    return votes.encode(*_drawn(offer, update))
+
+
+def masked_vote(
+    offer: Offer, update: Tensors, base: Tensors, fleet: str, device: str, key: SigningKey
+) -> tuple[bytes, bytes]:
+    """The payload of an update's masked votes, and the seeds of their masks, encrypted for the offer's helpers.
+
+    `base` is the model that the update changes.
+    """
+    header, drawn = _drawn(offer, update)
+    origin = _origin(offer, offer.lane_bits, fleet, device, terms_of(offer, base))
+    return mask_votes(header, drawn, offer.helpers, origin, key, urandom(SEED_BYTES * len(offer.helpers)))
+
+
+def masked_sums_of(offer: Offer, payload: bytes, fleet: str, device: str, key: SigningKey) -> tuple[bytes, bytes]:
+    """Like `masked_vote`, but for feature sums. `payload` holds the unmasked sums."""
+    found, sums = feature_sums.read(payload)
+    header = MaskedSumsHeader(found.backbone, found.source, found.inputs, len(offer.classes))
+    origin = _origin(offer, masked_payloads.SUMS_LANE_BITS, fleet, device, terms_of_sums(offer))
+    return masked_payloads.mask_sums(header, sums, offer.helpers, origin, key, urandom(SEED_BYTES * len(offer.helpers)))
+
+
+def _origin(offer: Offer, lane_bits: int, fleet: str, device: str, terms: bytes) -> Origin:
+    of_round = offer.job, offer.round, offer.round_id, lane_bits
+    return Origin(fleet, *of_round, device, offer.task, digest=b"", terms=terms)
+
+
+def objection_to_helpers(offer: Offer, fleet: str, trusted: Iterable[Identity]) -> str:
+    """Return why an offer is unacceptable, or an empty string if the update is masked for every trusted helper."""
+    try:
+        for helper in offer.helpers:
+            check_helper(helper, fleet)
+    except RemoteProtocolError as error:
+        return str(error)
+    is_masked = offer.backbone or (offer.clip and offer.lane_bits)
+    if offer.helpers and not (is_masked and len(offer.round_id) == LENGTHS[0]):
+        return "it names helpers, but does not ask for masked votes or sums"
+    masked_for = {Identity(helper.name, helper.identity) for helper in offer.helpers}
+    missing = [helper.name for helper in trusted if helper not in masked_for]
+    return f"its update would not be masked for {' and '.join(missing)} (helpers)" if missing else ""
+
+
+def _drawn(offer: Offer, update: Tensors) -> tuple[Header, UInt8]:
+    header = Header(offer.architecture, offer.recipe, offer.precision, content_of(offer), pictures=0)
+    return header, votes.cast(header, update, offer.clip, offer.vote_step, urandom)
+
 
 BASE_FILE: Final = "base.msgpack"
 """The base model that a task begins from."""

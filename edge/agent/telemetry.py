@@ -15,13 +15,12 @@ from typing import Final
 
 from bitfleet.common.text import OneLine
 from bitfleet.common.urls import without_login
-from bitfleet.edge.agent.agent_account import AgentAccount
+from bitfleet.edge.agent.budgeting import AgentAccount
 from bitfleet.edge.connection.downloads import Downloads
 from bitfleet.edge.connection.link import Link
 from bitfleet.edge.connection.mqtt import LinkError
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Journal, Lifecycle
 from bitfleet.edge.system.credit import Credit
 from bitfleet.edge.system.power.policy import Level
 from bitfleet.edge.system.waiting import Waiting

@@ -11,29 +11,30 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final
 
+from bitfleet.edge.agent import policy
 from bitfleet.edge.agent.classes import learn
 from bitfleet.edge.agent.context import AgentContext, Health, Models, Work
 from bitfleet.edge.agent.gates import first_closed
 from bitfleet.edge.agent.local_update import Trained, installed, make_update
 from bitfleet.edge.agent.offers import RETRY_AFTER_S, can_resume, check_offer, decline, decline_for_energy, reason_for
-from bitfleet.edge.agent.policy import payment
-from bitfleet.edge.agent.policy.flips import postpones_flips
-from bitfleet.edge.agent.policy.offers import (
+from bitfleet.edge.agent.policy import (
     Admission,
+    Course,
+    Run,
     Subject,
+    Tasks,
     admit,
     in_the_way,
     is_over,
     labelled_in,
     outlasts_round,
+    postpones_flips,
+    steer,
     subject,
 )
-from bitfleet.edge.agent.policy.snapshot import Run, Tasks
-from bitfleet.edge.agent.policy.work import Course, steer
 from bitfleet.edge.agent.tasks import TaskDeclined
 from bitfleet.edge.agent.uploader import Uploader
-from bitfleet.edge.storage.journal import Task
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle, Task
 from bitfleet.edge.storage.outbox import Entry
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.protocol.model.method import Method
@@ -188,7 +189,7 @@ class TrainingTasks:
         offer = self._waiting.offer
         self._waiting = None
         energy = self._health.budgeting.energy
-        if not payment.can_pay(payment.of_task(offer, energy), energy, has_begun=True):
+        if not policy.can_pay(policy.payment_for_task(offer, energy), energy, has_begun=True):
             decline_for_energy(self._context, offer, self._health.budgeting.energy)
             self._journal.change(task=None)
             return

@@ -16,11 +16,11 @@ from math import ceil
 from typing import Final
 
 from bitfleet.edge.agent.context import AgentContext, Lane, Work
-from bitfleet.edge.connection.backoff import delays_s
+from bitfleet.edge.connection.failures import delays_s
 from bitfleet.edge.connection.join import rejoin
 from bitfleet.edge.connection.locator import Locator
 from bitfleet.edge.connection.mqtt import IN_FLIGHT, LinkError, Ticket
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle
 from bitfleet.edge.storage.outbox import Entry
 from bitfleet.protocol.errors import NeedsPerson, Refusal, RemoteProtocolError
 from bitfleet.protocol.wire.chunks import (

@@ -33,8 +33,7 @@ from bitfleet.edge.camera.sources.pi import with_view
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
 from bitfleet.edge.system.account import Account
-from bitfleet.edge.system.process_account import ProcessAccount
-from bitfleet.edge.system.processor_time import Timesheet
+from bitfleet.edge.system.processor_time import ProcessAccount, Timesheet
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.costs.budget import MAINS, Budget
 from bitfleet.protocol.text import printable

@@ -7,8 +7,7 @@ from typing import Final
 from bitfleet.edge.camera.camera import Camera
 from bitfleet.edge.camera.limits import OwnLimit
 from bitfleet.edge.system.credit import may_learn
-from bitfleet.edge.system.process_account import ProcessAccount
-from bitfleet.edge.system.processor_time import total_cpu_s
+from bitfleet.edge.system.processor_time import ProcessAccount, total_cpu_s
 from bitfleet.protocol.costs.energy import MJ_PER_J
 from bitfleet.protocol.wire.spending import Use
 

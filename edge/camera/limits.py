@@ -16,7 +16,7 @@ from bitfleet.edge.system.credit import Limit
 from bitfleet.protocol.costs.budget import Budget
 
 if TYPE_CHECKING:
-    from bitfleet.edge.system.power.battery import Battery
+    from bitfleet.edge.system.power.supply import Battery
 
 OWN_FILE: Final = f"{CAMERA_FOLDER}/own-budget"
 """The budget that the camera has put into the account, so that a later start can take it out again."""
@@ -66,6 +66,6 @@ class OwnLimit:
 
 def _battery(state_dir: Path, budget: Budget, settings: Mapping[str, Any]) -> "Battery":
     from bitfleet.edge.settings.config import Config  # noqa: PLC0415 (a camera on mains power saves the memory)
-    from bitfleet.edge.system.power.battery import Battery  # noqa: PLC0415
+    from bitfleet.edge.system.power.supply import Battery  # noqa: PLC0415
 
     return Battery(Config(state_dir, "", budget=budget, **settings), saves=False)

@@ -36,8 +36,7 @@ from bitfleet.edge.commands.options import (
     StateDir,
     Token,
 )
-from bitfleet.edge.commands.settings import own_unless_named, settings_of, start_of
-from bitfleet.edge.commands.wake import check_sleep, wake, warn_of_budget
+from bitfleet.edge.commands.starting import check_sleep, own_unless_named, settings_of, start_of, wake, warn_of_budget
 from bitfleet.edge.connection.membership import device_key, load_membership
 from bitfleet.edge.inference.models import require_classes
 from bitfleet.edge.inference.runtime import Runtime
@@ -48,8 +47,7 @@ from bitfleet.edge.settings.config import Config
 from bitfleet.edge.settings.finding import find_agent, find_settings, has_installed_agent, installed_state
 from bitfleet.edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock
 from bitfleet.edge.storage.permissions import Access, access_to, require_access
-from bitfleet.edge.system.first_boot.boot_file import NAME
-from bitfleet.edge.system.first_boot.takeover import BOOT_FOLDERS, SETTINGS, find, take_over
+from bitfleet.edge.system.first_boot import BOOT_FOLDERS, NAME, SETTINGS, find_boot_file, take_over
 from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.plugins import Kind, codec_stages
 from bitfleet.protocol.wire.membership import Identity
@@ -121,7 +119,7 @@ def first_boot(
         bitfleet agent first-boot --boot /boot/firmware
     """
     folders = BOOT_FOLDERS if boot is None else (boot,)
-    file = find(folders)
+    file = find_boot_file(folders)
     say(take_over(file, config) if file else f"no {NAME} in {' or '.join(map(str, folders))}: nothing to do")
 
 

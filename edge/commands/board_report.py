@@ -32,8 +32,7 @@ from bitfleet.edge.measure.board_check.parts import (
 from bitfleet.edge.measure.board_check.run import Results, Skipped
 from bitfleet.edge.measure.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure.conditions import Conditions, Moment, throttled_between
-from bitfleet.edge.measure.disturbance import is_disturbed
-from bitfleet.edge.measure.quick import PictureCost
+from bitfleet.edge.measure.quick import PictureCost, is_disturbed
 from bitfleet.edge.system.binaries import CPUINFO, installed_version
 from bitfleet.edge.system.board import processor
 from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory

@@ -20,16 +20,23 @@ from bitfleet.edge.camera.launch import replace_process
 from bitfleet.edge.camera.page.address import address_of, host_name, make_certificate
 from bitfleet.edge.camera.page.keys import Keys
 from bitfleet.edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
-from bitfleet.edge.commands.settings import own_unless_named, settings_of, start_of
-from bitfleet.edge.commands.wake import check_sleep, end_wake, synchronize, warn_of_budget
+from bitfleet.edge.commands.starting import (
+    check_sleep,
+    end_wake,
+    own_unless_named,
+    settings_of,
+    start_of,
+    synchronize,
+    warn_of_budget,
+)
 from bitfleet.edge.connection.membership import load_membership
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.settings.starting import AgentStart
+from bitfleet.edge.settings.finding import AgentStart
 from bitfleet.edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning, exclusive_lock
-from bitfleet.edge.system.power.battery import Battery
 from bitfleet.edge.system.power.policy import LONGEST_SLEEP_S
+from bitfleet.edge.system.power.supply import Battery
 
 _OF_BATTERY = ("battery", "battery_command", "min_battery_percent", "off_w")
 

@@ -36,8 +36,7 @@ from bitfleet.edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_
 from bitfleet.edge.storage.permissions import ACCOUNT_FILE, Access, access_to, require_access
 from bitfleet.edge.system.account import Account
 from bitfleet.edge.system.cores import when_warm
-from bitfleet.edge.system.process_account import ProcessAccount
-from bitfleet.edge.system.processor_time import Timesheet
+from bitfleet.edge.system.processor_time import ProcessAccount, Timesheet
 from bitfleet.protocol.classifier.class_names import is_number, positions
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.costs.backends import CPU

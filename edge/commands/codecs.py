@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.edge.storage import residual_bytes
+from bitfleet.edge.storage import outbox
 from bitfleet.edge.training.task import TrainerError, TrainingResult, read_result
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode
 from bitfleet.protocol.codec.recipe import Recipe
@@ -42,7 +42,7 @@ def last_update(work: Path) -> TrainingResult:
     if not path.exists():
         raise TrainerError(f"no update in {path}: expected one after the first round that this device trains in")
     update = read_result(path)
-    return TrainingResult(residual_bytes.decode(update.tensors), update.report)
+    return TrainingResult(outbox.dequantize_residual(update.tensors), update.report)
 
 
 def measure(update: TrainingResult, recipe: str) -> Measured:

@@ -3,14 +3,19 @@
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
+from shlex import quote
 from typing import Final
 
 import psutil
 
+from bitfleet.common.entry import _installer
+from bitfleet.common.installation import is_container_image
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
@@ -19,13 +24,12 @@ from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.datasets.dataset import NoLabels
 from bitfleet.datasets.load import open_source
+from bitfleet.edge.agent.agent_update import agent_info
 from bitfleet.edge.agent.backends import fault_of
 from bitfleet.edge.agent.classes import awaited, open_question
 from bitfleet.edge.agent.pictures import awaits_labels
-from bitfleet.edge.agent.updating.slots import Launch, Slots
-from bitfleet.edge.agent.updating.updater import agent_info
+from bitfleet.edge.agent.slots import Launch, Slots
 from bitfleet.edge.camera import status
-from bitfleet.edge.commands.adding_pytorch import how_to_add_pytorch
 from bitfleet.edge.commands.findings import Finding, failure, passed, warning
 from bitfleet.edge.commands.fleet_checks import (
     check_aggregator,
@@ -35,7 +39,7 @@ from bitfleet.edge.commands.fleet_checks import (
     check_membership,
     check_published_membership,
 )
-from bitfleet.edge.connection.connection_errors import JOIN
+from bitfleet.edge.connection.failures import JOIN
 from bitfleet.edge.connection.join import join_command
 from bitfleet.edge.connection.membership import KEY_FILE, MembershipError, device_key
 from bitfleet.edge.connection.trust import Trust
@@ -50,16 +54,14 @@ from bitfleet.edge.settings.finding import installed_state
 from bitfleet.edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.journal import read_record
 from bitfleet.edge.storage.permissions import Access, access_to, how_to_get_access
-from bitfleet.edge.system import kernels
+from bitfleet.edge.system import binaries
 from bitfleet.edge.system.binaries import installed_version, onnxruntime_builds, processor
+from bitfleet.edge.system.board import has_nvidia_gpu
 from bitfleet.edge.system.budget import budget_in_force
-from bitfleet.edge.system.first_boot.boot_file import BootFile
-from bitfleet.edge.system.first_boot.takeover import BOOT_FOLDERS, find
-from bitfleet.edge.system.gpu import has_nvidia_gpu
+from bitfleet.edge.system.first_boot import BOOT_FOLDERS, BootFile, find_boot_file
 from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
-from bitfleet.edge.system.power import halt
-from bitfleet.edge.system.power.battery import off_watts
-from bitfleet.edge.system.power.shortfall import own_shortfall
+from bitfleet.edge.system.power import supply
+from bitfleet.edge.system.power.supply import off_watts, own_shortfall
 from bitfleet.edge.system.waiting import waiting_file
 from bitfleet.edge.training.preference import Outcome, last_choice
 from bitfleet.edge.training.process import can_train, has_engine
@@ -69,6 +71,25 @@ from bitfleet.protocol.errors import LocalProtocolError
 from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.operators import operators
 from bitfleet.protocol.wire.membership import read_roster
+
+TEGRA_RELEASE: Final = Path("/etc/nv_tegra_release")
+JETSON_PREFIX: Final = "/opt/bitfleet"
+
+
+def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
+    if "BITFLEET_LAUNCHER" in os.environ or is_container_image():
+        return "cards, the Debian package and containers cannot use PyTorch: remove the setting"
+    if for_cuda and _is_jetpack_6():
+        return "JetPack 6 has no PyTorch with CUDA for the agent's Python: build it from source, or remove the setting"
+    install = f"sudo {JETSON_PREFIX}/bin/pip install" if sys.prefix == JETSON_PREFIX else _installer()
+    return f"restart the agent after running: {install} --upgrade {quote(requirement)}"
+
+
+def _is_jetpack_6() -> bool:
+    with suppress(OSError):
+        return TEGRA_RELEASE.read_bytes().startswith(b"# R36 ")
+    return False
+
 
 MIN_INFERENCE_MEMORY_BYTES: Final = 128 * MEGABYTE
 MIN_TRAINING_MEMORY_BYTES: Final = 512 * MEGABYTE
@@ -165,7 +186,7 @@ def check_boot_file(folders: tuple[Path, ...] = BOOT_FOLDERS) -> Finding:
     """Was the boot partition's file applied, and its token erased? Anybody with the card could read it."""
     if any(os.path.lexists(each) and not os.access(each, os.X_OK, effective_ids=True) for each in folders):
         return passed(f"closed to this user; 'sudo {spell('doctor')}' checks it")
-    file = find(folders)
+    file = find_boot_file(folders)
     if file is None:
         return passed("none to apply")
     try:
@@ -220,7 +241,7 @@ def check_data(config: Config) -> Finding:
     if config.data is None:
         return _without_data(config)
     from bitfleet.datasets.source import in_fleet  # noqa: PLC0415
-    from bitfleet.edge.agent.vanished_classes import known_classes, vanished_classes  # noqa: PLC0415 (these import Pillow)
+    from bitfleet.edge.agent.listing import known_classes, vanished_classes  # noqa: PLC0415 (these import Pillow)
 
     record = read_record(config.state_dir / JOURNAL_FILE)
     fleet = record.classes or config.classes or ()
@@ -297,11 +318,13 @@ def check_trainer(config: Config) -> Finding:
     found = installed_version("torch")
     if not can_train():
         detail = "neither the compiled engine nor torch is installed: this device can only train the classifier"
-        return warning(detail, kernels.REMEDY)
+        return warning(detail, binaries.HOW_TO_GET_KERNELS)
     if found not in core.torch:
         detail = f"torch {found} on a {core.name}: {core.torch.why}"
         return (warning if config.data is None else failure)(detail, f"pip install 'torch{core.torch}'")
-    return warning(f"torch {found}, which takes twice the time and more memory than the engine", kernels.REMEDY)
+    return warning(
+        f"torch {found}, which takes twice the time and more memory than the engine", binaries.HOW_TO_GET_KERNELS
+    )
 
 
 def _check_chosen_trainer(config: Config) -> Finding:
@@ -331,8 +354,8 @@ def check_runtime() -> Finding:
     if len(builds := onnxruntime_builds()) > 1:
         repair = f"uninstall {' and '.join(builds)}, then install only {builds[0]}"
         return warning(f"{' and '.join(builds)} are installed, and overwrite each other's files", repair)
-    if cost := kernels.cost_of_missing_kernels():
-        return warning(f"bitfleet was installed without compiled kernels: {cost}", kernels.REMEDY)
+    if cost := binaries.cost_of_missing_kernels():
+        return warning(f"bitfleet was installed without compiled kernels: {cost}", binaries.HOW_TO_GET_KERNELS)
     return passed(f"onnxruntime {found}, telemetry off; binary convolutions {operators(found).note}")
 
 
@@ -431,9 +454,9 @@ def check_budget(config: Config) -> Finding:
 
 
 def check_sleeping(config: Config) -> Finding:
-    if problem := halt.problem(config):
+    if problem := supply.sleep_problem(config):
         return warning(problem, "correct that, and restart the board")
-    if halt.load() is None:
+    if supply.load_halt() is None:
         advice = "systemctl restart bitfleet-sleep, unless your own timer switches the board off"
         return warning("sleep_s is set, but bitfleet-sleep.service is not running", advice)
     return passed(f"it plans with {off_watts(config):g} W while asleep")

@@ -1,28 +1,137 @@
 """The checks of `bitfleet doctor` that concern the connection to the fleet."""
 
+import queue
+import secrets
 import socket
 import ssl
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from enum import Enum, auto
+from functools import partial
+from ssl import SSLContext
 from typing import Final
 
 import urllib3
 
 from bitfleet.common.spelling import spell
 from bitfleet.edge.commands.findings import Finding, Verdict, failure, passed, warning
-from bitfleet.edge.connection.connection_errors import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
+from bitfleet.edge.connection.failures import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
 from bitfleet.edge.connection.join import JoinError, OtherFleet, TokenRefused, confirmed
 from bitfleet.edge.connection.membership import Membership, MembershipError, device_key, load_membership
-from bitfleet.edge.connection.mqtt import Address, LinkError
+from bitfleet.edge.connection.mqtt import (
+    PUBLISH_OVERHEAD_BYTES,
+    V5,
+    V311,
+    VERSION_NAMES,
+    Address,
+    AggregatorAbsent,
+    Connection,
+    LinkError,
+    Unreachable,
+    VersionRefused,
+)
 from bitfleet.edge.connection.sharing import fleet_contact, trust_for_http
-from bitfleet.edge.connection.size_probe import Fate, probe
 from bitfleet.edge.connection.trust import AUTHORITY, CERTIFICATE, FLEET, KEY, Trust, TrustError
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import AlreadyRunning, exclusive_lock
 from bitfleet.edge.system.board import clock_is_unset, local_time
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from bitfleet.protocol.wire.topics import Topics
+
+# --- Large messages ---
+# A message as large as a chunk of an upload goes to a topic for the device's own chunks, under a shard that no
+# aggregator reads. Over MQTT 5, a broker says that it rejects a message. Over 3.1.1, it may acknowledge the message and
+# drop it, which only a subscriber notices.
+
+SHARD: Final = "size-probe"
+CHUNK_TIMEOUT_S: Final = 20.0
+"""As long as the agent waits for the acknowledgement of a chunk."""
+ECHO_S: Final = 2.0
+"""A broker that does not let the device read its own messages may grant the subscription all the same."""
+
+
+class Fate(Enum):
+    """What became of the large message."""
+
+    ARRIVED = auto()
+    ACKNOWLEDGED = auto()
+    DROPPED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """The broker's version of MQTT, and the large message."""
+
+    version: str
+    payload_bytes: int
+    fate: Fate
+
+
+def probe_message_size(
+    address: Address, topics: Topics, device: str, context: SSLContext | None, *, as_agent: bool
+) -> Probe:
+    """Send a small message, and then a large one. Raises LinkError if even the small one fails.
+
+    Args:
+        address: the broker's address.
+        topics: the fleet's topics.
+        device: the device's name.
+        context: for TLS.
+        as_agent: use the agent's client id and session, as brokers demand that know devices by their certificates.
+            The agent must not be running. Its queued messages are left for it, and nothing is subscribed to.
+    """
+    topic = topics.chunk(SHARD, device, secrets.token_hex(8), 0)
+    echoes = queue.SimpleQueue[int]()
+
+    def on_message(received: str, payload: bytes) -> None:
+        if received == topic:
+            echoes.put(len(payload))
+
+    client_id = device if as_agent else f"{device[:57]}-doctor"
+    connect = partial(Connection, address, client_id, on_message=on_message, context=context, acknowledges=not as_agent)
+    try:
+        (connection := connect(V5)).open()
+    except VersionRefused:
+        (connection := connect(V311)).open()
+    try:
+        if not as_agent:
+            with suppress(Unreachable):
+                connection.subscribe([topic])
+        _send(connection, topic, 1)
+        hears_itself = not as_agent and _next(echoes, ECHO_S) == 1
+        size = min(DEFAULT_CHUNK_BYTES, connection.packet_bytes - len(topic) - PUBLISH_OVERHEAD_BYTES)
+        fate = _fate(connection, topic, size, echoes if hears_itself else None)
+        return Probe(VERSION_NAMES[connection.version], size, fate)
+    finally:
+        if not as_agent:
+            connection.change_subscription(topic, "")
+        connection.close()
+
+
+def _fate(connection: Connection, topic: str, size: int, echoes: "queue.SimpleQueue[int] | None") -> Fate:
+    try:
+        _send(connection, topic, size)
+        _send(connection, topic, 0)  # messages keep their order, so its echo ends the wait for the large one
+    except LinkError:
+        return Fate.DROPPED
+    if echoes is None:
+        return Fate.ACKNOWLEDGED
+    return Fate.ARRIVED if _next(echoes, CHUNK_TIMEOUT_S) == size else Fate.DROPPED
+
+
+def _send(connection: Connection, topic: str, size: int) -> None:
+    with suppress(AggregatorAbsent):
+        connection.confirm(connection.send(topic, bytes(size)), CHUNK_TIMEOUT_S)
+
+
+def _next(echoes: "queue.SimpleQueue[int]", timeout_s: float) -> int | None:
+    with suppress(queue.Empty):
+        return echoes.get(timeout=timeout_s)
+    return None
+
 
 MAX_CLOCK_ERROR_S: Final = 300.0
 """The agent does not rely on the clock, but TLS certificates do."""
@@ -105,7 +214,7 @@ def check_broker(config: Config) -> Finding:
 def _check_messages(membership: Membership, context: ssl.SSLContext | None, *, as_agent: bool) -> Finding:
     address = Address.parse(membership.broker)
     try:
-        found = probe(address, Topics(membership.fleet), membership.device, context, as_agent=as_agent)
+        found = probe_message_size(address, Topics(membership.fleet), membership.device, context, as_agent=as_agent)
     except LinkError as error:
         return failure(str(error), "check that the broker is running and allows this device, and any firewall")
     message = f"a message of {found.payload_bytes} bytes"

@@ -101,9 +101,8 @@ def measure(
     """
     from bitfleet.common.memory import keep_heap_small  # noqa: PLC0415
     from bitfleet.common.terminal import say  # noqa: PLC0415
-    from bitfleet.edge.commands import measuring, measuring_ladder  # noqa: PLC0415 (`bitfleet classify` loads this module too)
-    from bitfleet.edge.measure.answer import answer_of  # noqa: PLC0415
-    from bitfleet.edge.measure.whole_picture import with_reading  # noqa: PLC0415
+    from bitfleet.edge.commands import measuring  # noqa: PLC0415 (`bitfleet classify` loads this module too)
+    from bitfleet.edge.measure.assessment import answer_of, with_reading  # noqa: PLC0415
 
     if compare is not None:
         if plot or markdown:
@@ -122,7 +121,7 @@ def measure(
     ladder = None
     if not models and train is None:
         alone = getattr(context, "obj", None)
-        unnamed, ladder = measuring_ladder.ladder_rows(settings, alone, stderr=stderr)
+        unnamed, ladder = measuring.ladder_rows(settings, alone, stderr=stderr)
         plan = plan_of(is_ladder=ladder is not None)
     subjects = measuring.subjects_of(
         settings, plan, models or [], precision, batch, train, train_batch, unnamed, pixels

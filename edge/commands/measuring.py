@@ -4,9 +4,9 @@ import json
 import os
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -17,24 +17,26 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from bitfleet.common.files.cache import LADDERS, working_folder
 from bitfleet.common.files.formats import JSON
 from bitfleet.common.files.outputs import check_output, write_output
+from bitfleet.common.os_errors import describe
+from bitfleet.common.progress import StepTimer
 from bitfleet.common.spelling import spell
-from bitfleet.common.terminal import console, say
-from bitfleet.edge.commands.measuring_ladder import Row, installed_rows
+from bitfleet.common.terminal import console, say, spinner_or_lines
 from bitfleet.edge.commands.options import STDOUT
+from bitfleet.edge.connection.sharing import fleet_contact
 from bitfleet.edge.inference.kernel_choice import chosen_session, has_agents_kernels
 from bitfleet.edge.inference.providers import ProviderFailed, selected
-from bitfleet.edge.inference.runtime import model_path
+from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path
 from bitfleet.edge.inference.session import Opener, session_of
 from bitfleet.edge.measure.compare import between, caveats, within
-from bitfleet.edge.measure.document import Document, Plan, read_document, write_document
-from bitfleet.edge.measure.foreign import ForeignFile, is_foreign
+from bitfleet.edge.measure.document import Document, Limits, Plan, read_document, write_document
 from bitfleet.edge.measure.history import Entry, entries_of, remember
+from bitfleet.edge.measure.ladder import Ladder, NoLadder, ladder_of_fleet
 from bitfleet.edge.measure.meters.base import Description, Meter
 from bitfleet.edge.measure.meters.choose import open_meter
 from bitfleet.edge.measure.meters.power import seconds_for
-from bitfleet.edge.measure.on_provider import OnProvider, Trial
 from bitfleet.edge.measure.per_call import MIN_READINGS
 from bitfleet.edge.measure.pictures import pictures_for
 from bitfleet.edge.measure.plot import PLOT, write_plot
@@ -42,10 +44,146 @@ from bitfleet.edge.measure.quick import QUICK_READINGS
 from bitfleet.edge.measure.report import comparison_table, notes_on, summary, table
 from bitfleet.edge.measure.run import measure as measure_all
 from bitfleet.edge.measure.run import steps_of
-from bitfleet.edge.measure.subject import Facts, MeasureError, ModelFile, Subject, TrainingStep, models_in
+from bitfleet.edge.measure.subject import (
+    Facts,
+    ForeignFile,
+    MeasureError,
+    ModelFile,
+    Subject,
+    TrainingStep,
+    is_foreign,
+    models_in,
+)
+from bitfleet.edge.measure.trial import OnProvider, Trial
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
+from bitfleet.edge.storage.permissions import Access, require_access
+from bitfleet.edge.system.budget import above_idle_j
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.day import Day, Part
+from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.rungs import typed_precision
+from bitfleet.protocol.operators import onnx_file
+
+# --- What is timed if no file is named: the ladder, with the model in use in the place of its rung ---
+
+_ADVICE: Final = "name ONNX files to measure, or --train SPEC"
+
+
+@dataclass(frozen=True, slots=True)
+class WithoutFleet:
+    """What a whole installation adds to the agent's package.
+
+    Attributes:
+        ladder_files: returns the files of the ladder that an architecture belongs to, or of the default one for "".
+            It keeps them below the given folder, and raises NoLadder.
+        learned: the file that `learn` has written here, which takes the place of an agent's model.
+    """
+
+    ladder_files: Callable[[str, Path], Mapping[str, Path]]
+    learned: Path | None
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A model, and what its row says about it."""
+
+    name: str
+    data: bytes
+    rung: str = ""
+    in_use: bool = False
+    accuracy: float | None = None
+
+    @property
+    def architecture(self) -> str:
+        return onnx_file.metadata(self.data)["bitfleet.architecture"]
+
+    @property
+    def work(self) -> tuple[str, str]:
+        """What its time depends on."""
+        precision = onnx_file.metadata(self.data)["bitfleet.precision"]
+        return networks.variant(networks.parse(self.architecture), classes=2).spec, precision
+
+
+def is_exact_model(path: Path) -> bool:
+    """Whether a file is one that devices could run, and not damaged, another program's, or for an accelerator."""
+    try:
+        data = path.read_bytes()
+        return not is_foreign(data) and bool(Row(path.name, data).work)
+    except (OSError, ValueError, LookupError, ProtocolError):
+        return False
+
+
+def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -> tuple[list[Row], Ladder | None]:
+    """Return the rows with their ladder, or else only the models at hand. Raises NoModel if there is neither."""
+    if alone and alone.learned:
+        at_hand = [Row(alone.learned.name, alone.learned.read_bytes(), in_use=True)]
+    else:
+        require_access(settings.state_dir, Access.USER)
+        at_hand = installed_rows(settings.state_dir / MODELS_FOLDER)
+    with ExitStack() as stack:
+        try:
+            ladder = _ladder(settings, alone, at_hand, stack)
+        except (NoLadder, OSError) as error:
+            reason = describe(error) if isinstance(error, OSError) else str(error)
+            if not at_hand:
+                raise NoModel(f"the ladder cannot be timed: {reason}; or {_ADVICE}") from error
+            say(f"the other rungs are left out: {reason}", label="note", style="yellow", stderr=True)
+            return at_hand, None
+        if ladder is None or not ladder.files:
+            if not at_hand:
+                raise NoModel(f"no model in {settings.state_dir / MODELS_FOLDER}: join a fleet, or {_ADVICE}")
+            return at_hand, None
+        rows = [
+            Row(path.name, path.read_bytes(), rung, accuracy=ladder.accuracies.get(rung))
+            for rung, path in ladder.files.items()
+        ]
+    if (folder := next(iter(ladder.files.values())).parent).exists():
+        say(f"the ladder's files, which are only for timing, are in {folder}", stderr=stderr)
+    return (_with_model_in_use(rows, at_hand[0]) if at_hand else rows), ladder
+
+
+def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], stack: ExitStack) -> Ladder | None:
+    contact = None if alone and alone.learned else fleet_contact(settings)
+    timer = StepTimer(time.monotonic)
+    timer.update("making the ladder's files; the first time can take minutes", None)
+    stack.enter_context(spinner_or_lines(console(stderr=True), timer.__str__))
+    if contact is not None:
+        return ladder_of_fleet(settings, contact, working_folder(LADDERS), timer.update)
+    if alone is None:
+        return None
+    files = alone.ladder_files(at_hand[0].architecture if at_hand else "", working_folder(LADDERS))
+    limits = Limits(settings.inferences_per_day, None, settings.max_latency_ms or None)
+    budget = settings.own_budget
+    if budget.is_mains:
+        return Ladder(files, limits)
+    left_j = above_idle_j(budget, settings.idle_w)
+    idle_day = Day(limits.pictures_per_day, idle_board=Part(budget.j_per_day - left_j))
+    limits = replace(limits, budget_j=budget.j_per_day)
+    return Ladder(files, limits, days=dict.fromkeys(files, idle_day))
+
+
+def _with_model_in_use(rows: list[Row], in_use: Row) -> list[Row]:
+    place = next((at for at, row in enumerate(rows) if row.work == in_use.work), None)
+    if place is None:
+        return [*rows, in_use]
+    return [*rows[:place], replace(in_use, rung=rows[place].rung, accuracy=rows[place].accuracy), *rows[place + 1 :]]
+
+
+def installed_rows(folder: Path) -> list[Row]:
+    """Return the current model, and the previous one if that has another precision."""
+    runtime, _ = Runtime.restore(folder) if folder.exists() else (None, [])
+    slots = [] if runtime is None else [slot for slot in (runtime.current, runtime.previous) if slot is not None]
+    if slots and slots[-1].precision == slots[0].precision:  # versions of one rung take the same time
+        del slots[1:]
+    return [
+        Row(f"version {slot.version}", data, in_use=slot is slots[0])
+        for slot in slots
+        for _, data in models_in(model_path(folder, slot.digest))
+    ]
+
+
+# --- The steps ---
 
 USUAL: Final = Plan(baseline_s=15.0)
 QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=3.0)

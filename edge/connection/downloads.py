@@ -17,15 +17,35 @@ from urllib.parse import urlencode
 import urllib3
 
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.edge.connection.backoff import delays_s
-from bitfleet.edge.storage.weight_sources import read_intact
+from bitfleet.edge.connection.failures import delays_s
 from bitfleet.protocol.classifier import held_out_patch
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model import patch, weight_patch
 from bitfleet.protocol.model.base_model import apply_step, cheapest, length, state_of
+from bitfleet.protocol.model.weight_patch import MAX_SOURCES, source_name
 from bitfleet.protocol.wire.chunks import MAX_BROADCAST_BYTES
 from bitfleet.protocol.wire.messages import Offer, Step
 from bitfleet.protocol.wire.tasks import is_tuning
+
+
+def weight_sources(*folders: Path) -> dict[str, Path]:
+    """Return the intact files by the name of their weights. A file's name contains its digest."""
+    found = dict[str, Path]()
+    for folder in folders:
+        for path in sorted(folder.glob("*.onnx")):
+            if len(found) < MAX_SOURCES and (name := source_name(read_intact(path))):
+                found[name] = path
+    return found
+
+
+def read_intact(path: Path) -> bytes:
+    """Return no bytes for a file that is damaged, or that another thread has just removed."""
+    with suppress(OSError):
+        data = path.read_bytes()
+        if sha256(data).hexdigest() in path.name:
+            return data
+    return b""
+
 
 CONNECT_TIMEOUT_S: Final = 10.0
 READ_TIMEOUT_S: Final = 30.0

@@ -17,8 +17,7 @@ from typing import Final, Self
 from paho.mqtt.enums import MQTTProtocolVersion
 
 from bitfleet.common.spelling import spell
-from bitfleet.edge.connection.backoff import CAP_S, delays_s
-from bitfleet.edge.connection.connection_errors import JOIN, UNKNOWN_AUTHORITY, explain
+from bitfleet.edge.connection.failures import CAP_S, JOIN, UNKNOWN_AUTHORITY, delays_s, explain
 from bitfleet.edge.connection.mqtt import (
     IN_FLIGHT,
     PUBLISH_OVERHEAD_BYTES,

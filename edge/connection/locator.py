@@ -20,7 +20,7 @@ import urllib3
 
 from bitfleet.common.threads import running_thread
 from bitfleet.common.urls import is_loopback
-from bitfleet.edge.connection.backoff import delays_s
+from bitfleet.edge.connection.failures import delays_s
 from bitfleet.edge.connection.join import (
     MAX_ANSWER_BYTES,
     TIMEOUT_S,

@@ -23,8 +23,7 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.connection.mqtt import Address
 from bitfleet.edge.connection.trust import FILES, FLEET
 from bitfleet.edge.storage.files import FLEET_FOLDERS, MEMBERSHIP_FILE, remove
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Journal, Lifecycle
 from bitfleet.protocol.errors import NeedsPerson, ProtocolError
 from bitfleet.protocol.wire.signing import KEY_BYTES, SigningKey, VerifyKey
 from bitfleet.protocol.wire.topics import check_name

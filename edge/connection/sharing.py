@@ -9,16 +9,18 @@ from bitfleet.edge.connection.trust import AUTHORITY, Trust
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, PUBLIC_FOLDER
 from bitfleet.edge.storage.journal import read_record
-from bitfleet.edge.storage.permissions import Access, access_to, open_model_files
-from bitfleet.edge.storage.public import (
-    SETTINGS,
+from bitfleet.edge.storage.permissions import (
+    PUBLIC_SETTINGS,
+    Access,
     FleetContact,
+    access_to,
+    create_shared_files,
+    open_model_files,
     read_contact,
     write_contact,
     write_if_changed,
-    write_settings,
+    write_public_settings,
 )
-from bitfleet.edge.storage.shared_file import create_shared_files
 from bitfleet.protocol.wire.ladder import request_bytes
 from bitfleet.protocol.wire.signing import VerifyKey
 
@@ -35,7 +37,7 @@ def share_with_users(settings: Config) -> None:
         device=contact.device if contact else settings.device,
         meter=_strip_login(settings.meter),
     )
-    write_settings(state_dir, {key: value for key in SETTINGS if (value := getattr(public, key))})
+    write_public_settings(state_dir, {key: value for key in PUBLIC_SETTINGS if (value := getattr(public, key))})
     if Trust(state_dir).pinned:
         write_if_changed(state_dir / PUBLIC_FOLDER / AUTHORITY, (state_dir / AUTHORITY).read_bytes())
     else:

@@ -21,8 +21,8 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-from bitfleet.edge.measure.disturbance import cpu_limit
 from bitfleet.edge.measure.meters.base import ADDED_LATER
+from bitfleet.edge.measure.quick import cpu_limit
 from bitfleet.edge.system.binaries import installed_version
 from bitfleet.edge.system.board import board_name, read_optional, read_temperature_c
 from bitfleet.edge.system.cores import _allowed_cores

@@ -11,9 +11,9 @@ from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from bitfleet.common.files.formats import JSON
 from bitfleet.edge.measure.conditions import Conditions
-from bitfleet.edge.measure.disturbance import is_disturbed
 from bitfleet.edge.measure.meters.base import ADDED_LATER, Description
 from bitfleet.edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
+from bitfleet.edge.measure.quick import is_disturbed
 from bitfleet.edge.measure.subject import Facts
 from bitfleet.protocol.costs.backends import CPU
 from bitfleet.protocol.costs.day import Day

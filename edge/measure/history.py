@@ -22,12 +22,12 @@ from typing import Final
 
 from bitfleet.common.os_errors import naming
 from bitfleet.edge.inference.kernel_choice import describe_machine
+from bitfleet.edge.measure.assessment import as_judged, occasional_ms
 from bitfleet.edge.measure.document import Document, Measured, from_plain
-from bitfleet.edge.measure.marks import as_judged, occasional_ms
 from bitfleet.edge.measure.meters.base import ADDED_LATER, Coverage
 from bitfleet.edge.measure.per_call import Latency
 from bitfleet.edge.measure.subject import Kind
-from bitfleet.edge.storage import shared_file
+from bitfleet.edge.storage import permissions
 from bitfleet.edge.storage.permissions import HISTORY_FILE
 from bitfleet.protocol.costs.backends import CPU
 from bitfleet.protocol.costs.cost_model import at_any_size
@@ -119,11 +119,11 @@ def remember(state: Path, new: Iterable[Entry], *, believe: bool = False) -> lis
     `new` must have at most one entry per network and precision. With `believe`, nothing is flagged.
     """
     made = []
-    with naming(state / HISTORY_FILE), shared_file.writing(state, HISTORY_FILE) as file:
+    with naming(state / HISTORY_FILE), permissions.locked_for_writing(state, HISTORY_FILE) as file:
         stored = os.pread(file, MAX_BYTES, 0)
         past = _decode(stored)
         if past is None:
-            with suppress(OSError), shared_file.writing(state, f"{HISTORY_FILE}.damaged") as copy:
+            with suppress(OSError), permissions.locked_for_writing(state, f"{HISTORY_FILE}.damaged") as copy:
                 _overwrite(copy, stored)
             past = []
         for entry in new:
@@ -141,7 +141,7 @@ def remember(state: Path, new: Iterable[Entry], *, believe: bool = False) -> lis
 
 def read_history(state: Path) -> list[Entry]:
     """Every entry, oldest first; none if the file is missing, damaged or unreadable."""
-    with suppress(OSError), shared_file.reading(state, HISTORY_FILE) as file:
+    with suppress(OSError), permissions.locked_for_reading(state, HISTORY_FILE) as file:
         return _decode(os.pread(file, MAX_BYTES, 0)) or []
     return []
 

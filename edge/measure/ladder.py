@@ -18,7 +18,7 @@ from bitfleet.edge.measure.document import Limits
 from bitfleet.edge.measure.subject import MeasureError
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import has_digest
-from bitfleet.edge.storage.public import FleetContact
+from bitfleet.edge.storage.permissions import FleetContact
 from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.day import PART_NAMES, Day, Part
 from bitfleet.protocol.errors import ProtocolError

@@ -1,9 +1,14 @@
-"""The pictures that a model is timed with. The kernels skip zeros, so the time depends a little on what they show."""
+"""The pictures that a model is timed with, and the time that it takes to read them.
 
+The kernels skip zeros, so a model's time depends a little on what the pictures show.
+"""
+
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+from statistics import fmean
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -13,6 +18,7 @@ from bitfleet.datasets.class_folders import pictures_of
 from bitfleet.datasets.dataset import NoLabels, OnlyTestPictures
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.inference.session import Pictures
+from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.protocol.model.architecture import Shape
 
 if TYPE_CHECKING:
@@ -63,3 +69,23 @@ def batches_of(pictures_NCHW: Pictures, batch: int) -> list[Pictures]:
     """Divide pictures into batches, and repeat pictures to fill the last."""
     count = len(pictures_NCHW)
     return [pictures_NCHW[np.arange(first, first + batch) % count] for first in range(0, count, batch)]
+
+
+TIMED_FILES: Final = 8
+READING_PATIENCE_S: Final = 0.25
+"""Large pictures on a small board stop the timing early. Their times differ relatively little."""
+
+
+def time_reading(files: Sequence[Path], shape: Shape) -> float:
+    """Return the mean processor time in ms of a few evenly spread files, or 0 if none of them is readable."""
+    from bitfleet.datasets.picture_file import read_picture  # noqa: PLC0415 (it loads Pillow)
+
+    times_s: list[float] = []
+    for file in files[:: max(1, len(files) // TIMED_FILES)][:TIMED_FILES]:
+        began_s = time.thread_time()
+        with suppress(DataError):
+            read_picture(file, shape, fast=True)
+            times_s.append(time.thread_time() - began_s)
+        if sum(times_s) > READING_PATIENCE_S:
+            break
+    return MS_PER_S * fmean(times_s[1:] or times_s or [0.0])  # the first also loads the decoder

@@ -15,8 +15,7 @@ from xml.sax.saxutils import escape
 
 from bitfleet.common.files.formats import Format, check_ending
 from bitfleet.common.files.outputs import write_output
-from bitfleet.edge.measure.document import Document, Limits, Measured
-from bitfleet.edge.measure.marks import (
+from bitfleet.edge.measure.assessment import (
     accuracy_of,
     as_judged,
     day_of,
@@ -25,6 +24,7 @@ from bitfleet.edge.measure.marks import (
     model_of,
     occasional_ms,
 )
+from bitfleet.edge.measure.document import Document, Limits, Measured
 from bitfleet.protocol.text import printable
 
 PLOT: Final = Format("a plot", (".svg", ".png", ".pdf"), needs_ending=True)

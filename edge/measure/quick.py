@@ -1,24 +1,78 @@
-"""A quick measurement of one picture, for the agent and the Python API. `run` is more thorough."""
+"""A quick measurement of one picture, for the agent and the Python API, and whether other programs disturbed it.
+
+`run` is more thorough.
+"""
 
 import logging
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import cycle
+from statistics import median
 from typing import Final
 
 from bitfleet.edge.inference.session import Pictures
-from bitfleet.edge.measure.disturbance import disturbance
-from bitfleet.edge.measure.meters.above_idle import AboveIdle
 from bitfleet.edge.measure.meters.base import Accuracy, Meter
 from bitfleet.edge.measure.meters.power import load_of, power_of, seconds_for, watch
-from bitfleet.edge.measure.pauses import time_after_pause
+from bitfleet.edge.measure.meters.views import AboveIdle
 from bitfleet.edge.measure.pictures import batches_of
-from bitfleet.edge.system.board import processor, work_mj
+from bitfleet.edge.system.board import processor, wait_for_idle_clock, work_mj
+from bitfleet.edge.system.cores import _allowed_cores, _quota_cores
 from bitfleet.edge.system.stopwatch import MS_PER_S, Calls, repeat
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.wire.messages import Cost, EnergySource
+
+# --- Timings that had to wait for a core ---
+
+MUCH_WAITING: Final = 0.1
+"""The share of waiting above which a timing is disturbed. Interrupts on an idle machine take far less."""
+PROBE_S: Final = 0.3
+"""Three periods of a control group's quota."""
+
+
+def is_disturbed(waited: float) -> bool:
+    return waited > MUCH_WAITING
+
+
+def cpu_limit() -> str:
+    """Describe the quota and the pinning of this process. Empty if it may use the whole processor."""
+    cores = os.cpu_count() or 1
+    limits = []
+    if (quota := _quota_cores()) < cores:
+        limits.append(f"a CPU quota of {quota:.0%} of a core")
+    if (allowed := _allowed_cores()) < cores:
+        limits.append(f"pinning to {allowed} of {cores} cores")
+    return " and ".join(limits)
+
+
+def disturbance(waited: float, limit: str | None = None) -> str:
+    """Explain a share of waiting, under the `cpu_limit` of now or of that time. Empty if it is harmless."""
+    if not is_disturbed(waited):
+        return ""
+    limit = cpu_limit() if limit is None else limit
+    cause = f"{limit}, or other programs" if limit else "other programs"
+    return f"{waited:.0%} of the time was spent waiting for a core, because of {cause}"
+
+
+def present_disturbance() -> str:
+    """Keep a core busy for a moment, and return the `disturbance` of that."""
+    return disturbance(repeat(lambda: sum(range(50_000)), PROBE_S, 1).waited)
+
+
+CALLS_AFTER_PAUSE: Final = 3
+
+
+def time_after_pause(run: Callable[[float, int], Calls], *, is_on_cpu: bool = True) -> float:
+    """Return the median ms of single calls of `run(seconds, least calls)`, without any waiting for a core."""
+    times_ms = []
+    for _ in range(CALLS_AFTER_PAUSE):
+        wait_for_idle_clock()
+        call = run(0, 1)
+        times_ms.append(min(call.p50_ms, call.cpu_p50_ms) if is_on_cpu else call.p50_ms)
+    return median(times_ms)
+
 
 WARM_UP_RUNS: Final = 5
 RUNS: Final = 50
@@ -58,7 +112,7 @@ def _calls(call: Callable[[], object]) -> Calls:
     return repeat(call, PATIENCE_S, MIN_RUNS, threads=0, at_most=RUNS)
 
 
-def _log_remarks(what: str, cost: PictureCost) -> None:
+def log_remarks(what: str, cost: PictureCost) -> None:
     if cost.disturbance:
         log.info("the timing of %s is provisional: %s", what, cost.disturbance)
     if cost.note:
@@ -76,12 +130,12 @@ def measure_pictures(
 
     board = read_idle_power(meter)
     calls = _calls(call)
-    cost = _cost_of_calls(partial(repeat, call), calls, board, disturbance(calls.waited))
+    cost = cost_of_calls(partial(repeat, call), calls, board, disturbance(calls.waited))
     paused_ms = time_after_pause(partial(repeat, call, threads=0)) if after_pause else 0.0
     return replace(cost, latency_ms=max(cost.latency_ms, paused_ms))
 
 
-def _cost_of_calls(run: Callable[[float, int], Calls], calls: Calls, meter: Meter, why_disturbed: str) -> PictureCost:
+def cost_of_calls(run: Callable[[float, int], Calls], calls: Calls, meter: Meter, why_disturbed: str) -> PictureCost:
     latency_ms = calls.p50_ms
     if why_disturbed:
         latency_ms = min(latency_ms, calls.cpu_mean_ms)  # several threads may need less than their processor time

@@ -12,24 +12,25 @@ from rich.console import Group, RenderableType
 from bitfleet.common.number_formats import plural
 from bitfleet.common.terminal import Table, shown
 from bitfleet.common.text import markdown, markdown_table
-from bitfleet.edge.measure.answer import answer_of
-from bitfleet.edge.measure.compare import Comparison, Verdict, within
-from bitfleet.edge.measure.conditions import Moment
-from bitfleet.edge.measure.disturbance import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
-from bitfleet.edge.measure.document import Document, Limits, Measured
-from bitfleet.edge.measure.marks import (
+from bitfleet.edge.measure.assessment import (
     accuracy_of,
+    answer_of,
     as_judged,
     day_of,
+    describe_picture_figures,
     described_limits,
     joules_text,
     marks_of,
     model_of,
+    picture_figures,
     total_j,
 )
+from bitfleet.edge.measure.compare import Comparison, Verdict, within
+from bitfleet.edge.measure.conditions import Moment
+from bitfleet.edge.measure.document import Document, Limits, Measured
 from bitfleet.edge.measure.meters.power import ROUGH
 from bitfleet.edge.measure.per_call import CallEnergy
-from bitfleet.edge.measure.whole_picture import describe_picture_figures, picture_figures
+from bitfleet.edge.measure.quick import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
 from bitfleet.protocol.costs.day import PART_NAMES
 from bitfleet.protocol.wire.messages import EnergySource
 

@@ -20,7 +20,6 @@ from bitfleet.edge.measure.conditions import conditions, moment, throttled_betwe
 from bitfleet.edge.measure.document import SCHEMA, Document, Measured, Plan, Window
 from bitfleet.edge.measure.meters.base import Accuracy, Meter
 from bitfleet.edge.measure.meters.power import Power, idle_power, watch
-from bitfleet.edge.measure.pauses import time_after_pause
 from bitfleet.edge.measure.per_call import (
     Baseline,
     WarmUp,
@@ -30,6 +29,7 @@ from bitfleet.edge.measure.per_call import (
     latency_of,
     warm_up,
 )
+from bitfleet.edge.measure.quick import time_after_pause
 from bitfleet.edge.measure.subject import InProcess, Kind, Subject
 from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.system.memory import peak_growth_bytes

@@ -7,12 +7,14 @@ names the model and is answered with the agreement. Each later one is answered w
 import json
 import os
 import re
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from tempfile import TemporaryFile
-from typing import Any, Final
+from threading import Event
+from typing import Any, Final, Self
 
 import numpy as np
 
@@ -20,8 +22,74 @@ from bitfleet.datasets import DataError
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.inference.providers import NO_DEVICE, TOLERANCE, WRONG_ANSWERS, Engine, ProviderFailed, clause_of
 from bitfleet.edge.inference.session import INPUT_NAME, Pictures
-from bitfleet.edge.system.stopwatch import repeat
-from bitfleet.edge.training.task import start_child
+from bitfleet.edge.measure.subject import Facts, MeasureError
+from bitfleet.edge.system.stopwatch import MS_PER_S, Calls, repeat
+from bitfleet.edge.training.process import TrainerChild
+from bitfleet.edge.training.task import TrainerError, start_child
+
+PATIENCE_S: Final = 900.0
+"""TensorRT may take minutes to build an engine."""
+
+
+class Trial:
+    """A provider in a child process, until `close`. Its methods raise ProviderFailed, also once `stop` is set."""
+
+    def __init__(self, provider: str, threads: int, stop: Event | None = None) -> None:
+        self._provider = provider
+        self._stop = stop or Event()
+        self._child = TrainerChild("bitfleet.edge.measure.trial", {"threads": threads})
+
+    def begin(self, model: Path, data: Path | None, folder: Path | None = None, batch: int = 1) -> float:
+        """Build the engine in `folder`, and return its agreement on the pictures in `data`."""
+        return float(
+            self._ask(provider=self._provider, model=model, data=data, folder=folder, batch=batch)["agreement"]
+        )
+
+    def run(self, for_s: float, at_least: int) -> Calls:
+        return Calls.from_plain(self._ask(for_s=for_s, at_least=at_least))
+
+    def close(self) -> None:
+        self._child.stop()
+
+    def _ask(self, **request: Any) -> dict[str, Any]:
+        end_s = time.monotonic() + PATIENCE_S + request.get("for_s", 0)
+        try:
+            self._child.send(json.dumps(request, default=str))
+            while time.monotonic() < end_s and not self._stop.is_set():
+                with suppress(Empty):
+                    if "problem" in (answer := self._child.answer(0.2)):
+                        raise ProviderFailed(answer["problem"])
+                    return answer
+        except TrainerError as error:
+            ended, _, tail = str(error).replace("the trainer", "its process", 1).partition(": ")
+            raise ProviderFailed(": ".join([ended, *tail.splitlines()[-1:]])) from error
+        raise ProviderFailed("its test run did not finish in time")
+
+
+class OnProvider:
+    """A `Subject` for a trial that has begun, which took from `began_s` until now."""
+
+    def __init__(self, trial: Trial, facts: Facts, began_s: float) -> None:
+        self._trial = trial
+        self.facts = facts
+        self.load_ms = (time.monotonic() - began_s) * MS_PER_S
+        self.first_call_ms = 0.0
+
+    def __enter__(self) -> Self:
+        self.first_call_ms = self.run(0, 1).p50_ms
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._trial.close()
+
+    def run(self, for_s: float, at_least: int) -> Calls:
+        try:
+            return self._trial.run(for_s, at_least)
+        except ProviderFailed as error:
+            raise MeasureError(f"{self.facts.label}: {error}") from error
+
+
+# --- The child process ---
 
 OWN_PICTURES: Final = 100
 SYNTHETIC_PICTURES: Final = 20

@@ -1,24 +1,110 @@
-"""Finds the agent that a command or a program means. The first of these wins.
+"""Finds the agent that a command or a program means, and its settings: those given, and those that it remembers.
+
+The first of these agents wins:
 
 1. the one that `--config` or `--state` names, or their environment variables;
 2. the user's own, if it has joined a fleet. A failed attempt or a camera does not hide the installed one;
 3. the one that a card, the Debian package or the Jetson's installer has installed.
 """
 
+import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.common.files.remembered import Given, flatten
-from bitfleet.edge.settings import starting
+from bitfleet.common.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, flatten, read_memory
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.os_errors import describe
 from bitfleet.edge.settings.checks import ConfigError
-from bitfleet.edge.settings.config import Config, default_state_dir, given_options, parse_config, read_toml
-from bitfleet.edge.storage import public
+from bitfleet.edge.settings.config import (
+    Config,
+    default_state_dir,
+    given_options,
+    parse_config,
+    read_toml,
+    usable_config,
+)
+from bitfleet.edge.storage import permissions
 from bitfleet.edge.storage.files import INSTALLED_STATE, MEMBERSHIP_FILE
 from bitfleet.edge.storage.permissions import Access, access_to
+
+# --- The settings of a start ---
+
+_REPLACED: Final = {
+    "budget_j_per_day": ("budget",),
+    "camera.source": ("camera.more",),
+    "camera.command": ("camera.source",),
+}
+
+log = logging.getLogger(__name__)
+
+
+def _opens_page(key: str, value: Any) -> bool:
+    if key == "camera.page_host":
+        return value not in ("127.0.0.1", "::1")
+    return (key, value) == ("camera.page_tls", "off")
+
+
+RULES: Final = Rules(
+    read=read_toml,
+    paths=("data", "token_file", "release_key", "helper_roster"),
+    once=("state_dir", "camera.network"),
+    passing=("sleep_s",),
+    opens=_opens_page,
+    replaces=lambda key, _: _REPLACED.get(key, ()),
+    optional=("camera.*",),
+)
+
+
+@dataclass
+class AgentStart:
+    """Checked settings, and the memory of them that belongs in `folder`. `start` is None once `remember` has run."""
+
+    settings: Config
+    start: Start | None = None
+    folder: Path = Path()
+
+    def store(self) -> None:
+        """Raises OSError. It writes only a change, since a device that sleeps starts many times a day."""
+        if self.start is not None and self.start.memory != self.start.last:
+            write_atomic(self.folder / MEMORY_FILE, self.start.memory.to_bytes())
+
+    def remember(self, inform: Callable[[str], object] = log.info, warn: Callable[[str], object] = log.warning) -> None:
+        """Report what has changed, and store the settings. A full disk does not stop the start."""
+        if self.start is None:
+            return
+        for line in self.start.warnings:
+            warn(line)
+        for line in self.start.describe_changes():
+            inform(f"settings: {line}")
+        try:
+            self.store()
+        except OSError as error:
+            warn(f"the next start will not have these settings: {describe(error)}")
+        self.start = None
+
+
+def prepare_start(state_dir: Path, given: Given, folder: str = "") -> AgentStart:
+    """Combine the given settings with the memory in this folder of the state. Raises ConfigError or SettingsError."""
+    start = combine(given, read_memory(state_dir / folder, given), RULES)
+    table = start.table | {"state_dir": state_dir}
+    if _has_camera(start.memory):
+        table.setdefault("camera", {})
+    try:
+        return AgentStart(usable_config(table), start, state_dir / folder)
+    except ConfigError as error:
+        raise ConfigError(start.explain(error)) from error
+
+
+def _has_camera(memory: Memory) -> bool:
+    """The file's table turns the camera on, even if none of its keys applies."""
+    return any(key.startswith("camera.") and key not in memory.options for key in memory.from_file)
+
+
+# --- Finding the agent ---
 
 CONFIG_VARIABLE: Final = "BITFLEET_EDGE_CONFIG"
 STATE_VARIABLE: Final = "BITFLEET_EDGE_STATE"
@@ -49,7 +135,7 @@ def find_settings(config: Path | None = None, state: Path | None = None, **optio
     read its settings file get what the agent has published. `require_access` tells what they may do.
     """
     state_dir, given = find_agent(config, state, options)
-    return starting.prepare(state_dir, replace(given, defaults=not _is_own(state_dir))).settings
+    return prepare_start(state_dir, replace(given, defaults=not _is_own(state_dir))).settings
 
 
 def find_agent(config: Path | None, state: Path | None, options: Mapping[str, Any]) -> tuple[Path, Given]:
@@ -90,7 +176,7 @@ def _has_own_agent() -> bool:
 def _published_settings(state: Path) -> dict[str, Any]:
     """Leave out pictures that are private, and values that only a newer agent understands."""
     usable = {}
-    for key, value in public.read_settings(state).items():
+    for key, value in permissions.read_public_settings(state).items():
         with suppress(ConfigError):
             parse_config({"state_dir": state, key: value})
             if key != "data" or os.access(value, os.R_OK):

@@ -3,17 +3,24 @@
 import errno
 import fcntl
 import grp
+import json
+import math
 import os
 import pwd
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from hashlib import file_digest
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from bitfleet.common.files.writing import sync_path, write_atomic
 from bitfleet.common.os_errors import naming, without_locks
 from bitfleet.protocol.errors import ExpectedError
+from bitfleet.protocol.stored import from_stored
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
 
 INSTALLED_STATE: Final = Path("/var/lib/bitfleet-edge")
 """The state folder of the service `bitfleet-edge`."""
@@ -143,3 +150,23 @@ def exclusive_lock(lock: Path) -> Iterator[None]:
         except OSError as error:
             raise OSError(without_locks(lock.parent, error)) from error
         yield
+
+
+# --- Small records, whose loss only makes a device more cautious ---
+
+Numbers = TypeVar("Numbers", bound="DataclassInstance")
+
+
+def load_numbers(path: Path, kind: type[Numbers]) -> Numbers | None:
+    """Read a record of numbers and flags. None if it is missing or damaged."""
+    with suppress(OSError, ValueError, TypeError, AttributeError, OverflowError):
+        values = json.loads(path.read_bytes())
+        if all(map(math.isfinite, values.values())):
+            return from_stored(kind, values)
+    return None
+
+
+def save_numbers(path: Path, record: "DataclassInstance") -> None:
+    """Write a record, unless the disk is full or read-only."""
+    with suppress(OSError):
+        write_atomic(path, json.dumps(asdict(record)).encode())

@@ -15,16 +15,43 @@ from pathlib import Path
 from typing import Final
 
 import msgpack
+import numpy as np
 
-from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
+from bitfleet.common.files.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
 from bitfleet.common.files.writing import sync_path, write_atomic
-from bitfleet.edge.storage import residual_bytes
 from bitfleet.edge.storage.files import remove, set_aside
 from bitfleet.protocol.codec.payload import aged
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.wire.messages import Manifest
 from bitfleet.protocol.wire.schema import from_map, to_map
+
+# --- A residual at one byte per weight ---
+# That spares an SD card three quarters of the writing, and suits fine-tuning, which takes a few rounds. From scratch, a
+# residual collects tiny changes over hundreds of rounds, which rounding would lose. The arrays have new names, so an
+# older agent finds no residual in them.
+
+_CODES: Final = "codes:"
+_UNITS: Final = "units:"
+_LARGEST_CODE: Final = 127
+
+
+def quantize_residual(residual: Tensors) -> Arrays:
+    """Round each tensor to int8, with a unit for each output channel."""
+    arrays: Arrays = {}
+    for name, values in residual.items():
+        largest = np.abs(values).max(axis=tuple(range(1, values.ndim)), keepdims=True)
+        units = np.maximum(largest / _LARGEST_CODE, np.finfo(np.float32).tiny)
+        arrays[_CODES + name] = np.rint(values / units).astype(np.int8)
+        arrays[_UNITS + name] = units
+    return arrays
+
+
+def dequantize_residual(arrays: Arrays) -> Tensors:
+    """Undo `quantize_residual`. Arrays that it did not make are a residual in floats."""
+    names = [key.removeprefix(_CODES) for key in arrays if key.startswith(_CODES)]
+    return {name: arrays[_CODES + name] * arrays[_UNITS + name] for name in names} or arrays
+
 
 _SUFFIX: Final = ".update"
 _DIGEST_BYTES: Final = 32
@@ -155,7 +182,7 @@ class Residuals:
         """
         try:
             arrays, of = read_arrays(self._committed)
-            tensors = residual_bytes.decode(arrays)
+            tensors = dequantize_residual(arrays)
         except (FileNotFoundError, DamagedArrays, KeyError):
             return {}
         return aged(tensors, round_ - of["round"]) if of["architecture"] == architecture else {}
@@ -163,7 +190,7 @@ class Residuals:
     def propose(self, task: str, architecture: str, round_: int, residual: Tensors, *, in_bytes: bool = False) -> None:
         """Store the residual to use if the update of `task` is accepted. `in_bytes` rounds it to a byte per weight."""
         of = {"architecture": architecture, "round": round_}
-        write_arrays(self._pending(task), residual_bytes.encode(residual) if in_bytes else residual, of, lasting=True)
+        write_arrays(self._pending(task), quantize_residual(residual) if in_bytes else residual, of, lasting=True)
 
     def promote(self, task: str) -> None:
         """Commit the residual of an accepted update. Idempotent."""

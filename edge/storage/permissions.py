@@ -6,16 +6,31 @@ and change the content of two files. They cannot create, rename or remove anythi
 agent's way.
 """
 
+import errno
+import fcntl
 import grp
+import json
 import os
 import pwd
 import stat
-from contextlib import suppress
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, fields
 from enum import IntEnum
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from bitfleet.edge.storage.files import CAMERA_FOLDER, FORMAT_FILE, MODELS_FOLDER, PUBLIC_FOLDER, WORK_FOLDER
+from bitfleet.edge.storage.files import (
+    CAMERA_FOLDER,
+    FORMAT_FILE,
+    MODELS_FOLDER,
+    PUBLIC_FOLDER,
+    WORK_FOLDER,
+    owner_ids,
+    set_aside,
+    write_public,
+)
 from bitfleet.protocol.errors import ExpectedError
 
 USERS_GROUP: Final = "bitfleet-users"
@@ -130,3 +145,153 @@ def _change_mode(path: Path, *, add: int = 0, remove: int = 0) -> None:
     after = before & ~remove | add
     if after != before:  # each call writes to the card
         path.chmod(after)
+
+
+# --- Files that the agent, root and other users all write ---
+# They are written in place, and under a lock. They always belong to the folder's owner, whoever has written them.
+# Nobody waits long for a lock, since the holder may be a command that its user has suspended.
+
+WRITE_PATIENCE_S: Final = 10.0
+"""The holder may be waiting for a slow card."""
+READ_PATIENCE_S: Final = 0.5
+"""After this, a reader goes ahead without the lock. It has to reject a damaged file anyway."""
+_POLL_S: Final = 0.005
+_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK
+_WRITABLE_MODE: Final = 0o666
+"""Only the group of a shared folder can reach the file."""
+
+
+@contextmanager
+def locked_for_reading(state_dir: Path, name: str) -> Iterator[int]:
+    """Yield the file's descriptor. Raises OSError."""
+    file = os.open(state_dir / name, os.O_RDONLY | _FLAGS)
+    try:
+        with suppress(TimeoutError):
+            _lock(file, fcntl.LOCK_SH, READ_PATIENCE_S)
+        yield file
+    finally:
+        os.close(file)
+
+
+@contextmanager
+def locked_for_writing(state_dir: Path, name: str) -> Iterator[int]:
+    """Like `locked_for_reading`, but alone, and the file is created if it is missing."""
+    file = _open_for_writing(state_dir, name)
+    try:
+        _lock(file, fcntl.LOCK_EX, WRITE_PATIENCE_S)
+        yield file
+    finally:
+        os.close(file)
+
+
+def create_shared_files(state_dir: Path) -> None:
+    """Users cannot create them."""
+    for name in WRITABLE:
+        os.close(_open_for_writing(state_dir, name))
+
+
+def _open_for_writing(state_dir: Path, name: str) -> int:
+    path = state_dir / name
+    owner, group = owner_ids(state_dir)
+    with suppress(FileExistsError):
+        path.parent.mkdir(mode=0o700)
+        if os.geteuid() == 0:
+            os.chown(path.parent, owner, group, follow_symlinks=False)
+    if os.geteuid() == owner and _is_foreign(path):
+        set_aside(path)
+    file = os.open(path, os.O_RDWR | os.O_CREAT | _FLAGS, 0o600)
+    with suppress(OSError):  # users may not do this, and some file systems have no owners
+        found = os.fstat(file)
+        if path.parent.stat().st_uid == owner and found.st_nlink == 1:  # or a link has led elsewhere
+            if found.st_uid != owner:
+                os.fchown(file, owner, group)
+            if found.st_mode & 0o777 != _WRITABLE_MODE and name in WRITABLE and is_shared(state_dir):
+                os.fchmod(file, _WRITABLE_MODE)
+    return file
+
+
+def _is_foreign(path: Path) -> bool:
+    """Whether root has left the file, as earlier releases did."""
+    return path.exists() and path.stat().st_uid != os.geteuid() and not os.access(path, os.R_OK | os.W_OK)
+
+
+def _lock(file: int, kind: int, patience_s: float) -> None:
+    give_up_s = time.monotonic() + patience_s
+    while True:
+        with suppress(BlockingIOError):
+            return fcntl.flock(file, kind | fcntl.LOCK_NB)
+        if time.monotonic() >= give_up_s:
+            raise TimeoutError(errno.ETIMEDOUT, "another program keeps it locked")
+        time.sleep(_POLL_S)
+
+
+# --- What the agent tells the users, who can read neither its settings nor its key ---
+
+_SETTINGS_FILE: Final = f"{PUBLIC_FOLDER}/settings.json"
+_FLEET_FILE: Final = f"{PUBLIC_FOLDER}/fleet.json"
+PUBLIC_SETTINGS: Final = (
+    "aggregator",
+    "data",
+    "device",
+    "idle_w",
+    "max_latency_ms",
+    "max_temperature_c",
+    "meter",
+    "metered_mb_per_month",
+    "provider",
+    "sleep_s",
+    "threads",
+)
+"""None of these names a program, because the agent must not choose what its users run."""
+
+
+@dataclass(frozen=True, slots=True)
+class FleetContact:
+    """All that it takes to ask the aggregator for the ladder's files. The key and the signature are in hex.
+
+    Attributes:
+        ladder_signature: the device's signature of that request, which allows no other.
+    """
+
+    url: str
+    fleet: str
+    device: str
+    server_key: str
+    ladder_signature: str
+
+
+def write_public_settings(state_dir: Path, values: Mapping[str, Any]) -> None:
+    write_if_changed(state_dir / _SETTINGS_FILE, json.dumps(values, indent=1, default=str).encode())
+
+
+def read_public_settings(state_dir: Path) -> dict[str, Any]:
+    """Return none if the file is missing or damaged."""
+    values = _read_json(state_dir / _SETTINGS_FILE)
+    return {key: values[key] for key in PUBLIC_SETTINGS if key in values}
+
+
+def write_contact(state_dir: Path, contact: FleetContact) -> None:
+    write_if_changed(state_dir / _FLEET_FILE, json.dumps(asdict(contact), indent=1).encode())
+
+
+def read_contact(state_dir: Path) -> FleetContact | None:
+    """Return None before the device has joined."""
+    values = _read_json(state_dir / _FLEET_FILE)
+    with suppress(KeyError):
+        return FleetContact(*(str(values[each.name]) for each in fields(FleetContact)))
+    return None
+
+
+def write_if_changed(path: Path, data: bytes) -> None:
+    """A device that sleeps starts its agent many times a day."""
+    with suppress(FileNotFoundError):
+        if path.read_bytes() == data:
+            return
+    write_public(path, data)
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads(path.read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return {}

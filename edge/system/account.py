@@ -24,20 +24,45 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from bitfleet.common.files.writing import sync_path
-from bitfleet.edge.storage import shared_file
+from bitfleet.edge.storage import permissions
 from bitfleet.edge.storage.files import PAGE_BYTES
 from bitfleet.edge.storage.permissions import ACCOUNT_FILE
 from bitfleet.edge.system.board import boot_id, clock_is_unset, processor
 from bitfleet.edge.system.credit import Credit, Limit
-from bitfleet.edge.system.recent_answers import RecentAnswers
 from bitfleet.protocol.costs.boards import idle_watts
-from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.costs.budget import DAY_S, HOUR_S, Budget
 from bitfleet.protocol.costs.energy import MJ_PER_J
 from bitfleet.protocol.stored import from_stored
 from bitfleet.protocol.wire.spending import NOTHING, Spending, Use
 
-HOUR_S: Final = 3600
-DAY_S: Final = 24 * HOUR_S
+HALF_LIFE_S: Final = 1800.0
+LEAST_KEPT: Final = 200.0
+"""The past fades no further than this many pictures, so that a device with few pictures has enough of them too."""
+DIGEST_CHARACTERS: Final = 12
+"""The account has to fit into one page."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecentAnswers:
+    """`model` is the beginning of the file's SHA-256 in hex, and `at_s` the account's time of the last pictures."""
+
+    model: str = ""
+    pictures: float = 0.0
+    unknown: float = 0.0
+    at_s: float = 0.0
+
+    def of(self, digest: str, now_s: float) -> Self:
+        """Return these counts if they are of this model and of the last day, and otherwise none."""
+        model = digest[:DIGEST_CHARACTERS]
+        return self if model == self.model and now_s - self.at_s < DAY_S else type(self)(model, at_s=now_s)
+
+    def plus(self, digest: str, pictures: int, unknown: int, now_s: float) -> Self:
+        past = self.of(digest, now_s)
+        kept = 0.5 ** ((now_s - past.at_s) / HALF_LIFE_S)
+        kept = max(kept, LEAST_KEPT / max(LEAST_KEPT, past.pictures))
+        return type(self)(past.model, kept * past.pictures + pictures, kept * past.unknown + unknown, now_s)
+
+
 SAVE_EVERY_S: Final = 600.0
 """How much of a running process's spending a power cut may lose. A busy day takes 144 pages of the card."""
 QUIET_SAVE_S: Final = 3600.0
@@ -334,7 +359,7 @@ class Account:
             self._forget_parent()
             self._saved_at_s = self._clock().uptime_s
             try:
-                with shared_file.writing(self._state_dir, ACCOUNT_FILE) as file:
+                with permissions.locked_for_writing(self._state_dir, ACCOUNT_FILE) as file:
                     self._write(file)
             except OSError as error:
                 self.problem = f"energy account {self._path}: {error.strerror}"
@@ -365,7 +390,7 @@ class Account:
 
     def _read(self) -> _Book:
         with self._lock:
-            with suppress(OSError), shared_file.reading(self._state_dir, ACCOUNT_FILE) as file:
+            with suppress(OSError), permissions.locked_for_reading(self._state_dir, ACCOUNT_FILE) as file:
                 return self._current(_newest(os.pread(file, 2 * PAGE_BYTES, 0)))
             return self._current(None)
 

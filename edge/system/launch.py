@@ -2,7 +2,7 @@
 """Chooses and starts the agent. Uses only the standard library, because this file outlives every agent version.
 
     slot/                           beside this file: the agent of the system's package, never updated in place
-    <state>/agent/a, b              newer ones, put there by `edge.agent.updating`
+    <state>/agent/a, b              newer ones, put there by `edge.agent.slots`
     <state>/agent/current → a | b   the one that passed its trial; without it, the packaged agent runs
     <state>/agent/trial → a | b     the one to try: it runs once, and is killed unless it passes in time
 

@@ -1,6 +1,6 @@
 """Reports the agent's state to systemd (sd_notify(3)), and what it is waiting for to the log, telemetry and a file.
 
-The file exists as long as the agent waits; `first_boot/beacon.py` shows its line on the console and blinks the
+The file exists as long as the agent waits; `beacon.py` shows its line on the console and blinks the
 board's LED.
 """
 

@@ -8,7 +8,7 @@ The agent sends one JSON line per task, and the trainer answers with JSON lines:
     ← {"event": "done", "result": "…"}    or    {"event": "error", "message": "…"}
 
 The line `pause` halts the trainer until the line `resume`. After SIGSTOP, it would not notice the agent's death.
-During a pause, `swap {…}` has it free its memory (`edge.training.swap`), which it confirms with the event `swapped`.
+During a pause, `swap {…}` has it free its memory (`edge.training.memory`), which it confirms with the event `swapped`.
 
 The other fields, and the module that handles the request, depend on its kind. The process is kept for the next request,
 because imports take a while. It exits as soon as its input closes, which happens however the agent dies.

@@ -49,7 +49,7 @@ def main() -> None:
 
 
 def _engine_learner(task: TrainingTask, base: Tensors, threads: int) -> Learner:
-    from bitfleet.edge.training.engine.learner import EngineLearner  # noqa: PLC0415 (not built everywhere)
+    from bitfleet.edge.training.engine.trainer import EngineLearner  # noqa: PLC0415 (not built everywhere)
 
     return EngineLearner(task, base, threads)
 

@@ -26,8 +26,7 @@ from bitfleet.common.files.arrays import Arrays, DamagedArrays, read_arrays, wri
 from bitfleet.common.memory import release_memory
 from bitfleet.datasets import DataError, Dataset
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.training.stored_tensors import StoredTensors
-from bitfleet.edge.training.swap import SwapFile, allow_swapping
+from bitfleet.edge.training.memory import StoredTensors, SwapFile, allow_swapping
 from bitfleet.protocol import networks
 from bitfleet.protocol.errors import ExpectedError, ProtocolError
 from bitfleet.protocol.model.architecture import Architecture, Tensors, TensorSpec

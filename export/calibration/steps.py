@@ -2,7 +2,7 @@
 
 Y. Bhalgat et al., "LSQ+: Improving low-bit quantization through learnable offsets and better initialization", CVPR
 Workshops 2020, arXiv 2004.09576, section 3.3: s = argmin ‖v̂(s) − v‖². The trainer does the same in PyTorch
-(`edge/training/reference/calibration.py`); a test compares them.
+(`edge/training/reference/trainer.py`); a test compares them.
 
 The layers of a scale group share one step. For a residual add, the error is measured on the stored sum, because
 clipping mostly affects negative addends, which the ReLU would remove anyway.

@@ -14,7 +14,7 @@ from fleets.mortal import AGGREGATOR
 from support.servers.programs import needs
 
 from bitfleet.aggregator.storage.tables import RoundState
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -13,7 +13,7 @@ from bitfleet.common.files.remembered import MEMORY_FILE, Given, SettingsError, 
 from bitfleet.common.text_files import MAX_SETTINGS_BYTES, NotText, text_of, toml_of
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import read_config
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 
 ROOT = Path(__file__).parents[2]
 SAVED: dict[str, Callable[[str], bytes]] = {

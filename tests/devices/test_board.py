@@ -20,8 +20,8 @@ from support.inputs.device_folders import DIES, RELEASE_KEY, bundle, write_slot
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from bitfleet.edge.agent.updating.slots import SILENT
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.agent.slots import SILENT
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.wire.release import sign_release
 from bitfleet.provisioning.flash.pi_os import give
 from bitfleet.provisioning.flash.wifi import FILE, WiFi

@@ -14,8 +14,8 @@ from remote_aggregator import RemoteAggregator, pictures
 from support.fleets.last_release import last_release
 from support.inputs.device_folders import DIES, RELEASE_KEY, bundle
 
-from bitfleet.edge.agent.updating.slots import SILENT
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.agent.slots import SILENT
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.wire.release import sign_release
 from bitfleet.provisioning import source
 from bitfleet.provisioning.package import slot

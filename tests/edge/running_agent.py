@@ -21,7 +21,7 @@ from bitfleet.edge.agent.provisioning import Provisioner
 from bitfleet.edge.agent.uploader import Revoked
 from bitfleet.edge.connection.membership import device_key
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle
 from bitfleet.edge.storage.outbox import Outbox
 
 

@@ -18,12 +18,9 @@ from support.fleets.fleet import TOPICS
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.edge.agent import policy
 from bitfleet.edge.agent.birth import abilities
-from bitfleet.edge.agent.policy import offers, payment, work
-from bitfleet.edge.agent.policy.offers import Admission
-from bitfleet.edge.agent.policy.payment import Payment
-from bitfleet.edge.agent.policy.snapshot import Installed, Run, Tasks
-from bitfleet.edge.agent.policy.work import Course
+from bitfleet.edge.agent.policy import Admission, Course, Installed, Payment, Run, Tasks
 from bitfleet.edge.agent.training_tasks import NEW_CLASSES_S, RETRY_AFTER_S
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.protocol.wire.chunks import chunk_at, chunk_count
@@ -221,8 +218,8 @@ class Device(StandIn):
             return
         installed = self.model and Installed(self.model.offer.version, self.model.rung)
         costs = [cost for cost in _usual_birth().costs if cost.precision in self.tried]
-        paid_from = payment.of_model(offer, installed, costs, self.labelled_in)
-        if not payment.can_pay(paid_from, self.power.energy):
+        paid_from = policy.payment_for_model(offer, installed, costs, self.labelled_in)
+        if not policy.can_pay(paid_from, self.power.energy):
             return
         file = world.download_model(self, offer)
         if file is None:
@@ -237,7 +234,7 @@ class Device(StandIn):
         self.announce(world)
 
     def _on_offer(self, world: "World", offer: Offer) -> None:
-        match offers.admit(
+        match policy.admit(
             offer, self._accepted, self.power.energy, is_done=offer.task in self.uploaded, is_gated=False
         ):
             case Admission.RENEW if self.training and self.training.task == offer.task:
@@ -253,7 +250,7 @@ class Device(StandIn):
             case _ if kind_of(offer) is TaskKind.TUNE:
                 self._begin_training(world, offer)
             case admission:
-                others = [each for each in self.tasks if offers.subject(each) != offers.subject(offer)]
+                others = [each for each in self.tasks if policy.subject(each) != policy.subject(offer)]
                 self.tasks = [*others, offer] if admission is Admission.QUEUE else [offer, *others]
 
     @property
@@ -274,7 +271,7 @@ class Device(StandIn):
         world.provenance.note_training_offer(offer)
 
     def _on_round(self, world: "World", state: RoundState) -> None:
-        if self.training and offers.is_over(self.training, state):
+        if self.training and policy.is_over(self.training, state):
             self._drop_training(world)
 
     def _on_receipt(self, world: "World", receipt: Receipt) -> None:
@@ -316,14 +313,14 @@ class Device(StandIn):
     def _decline_for_energy(self, world: "World", offer: Offer) -> None:
         world.counts[DECLINED] += 1
         self._report_energy(world)
-        self._decline(world, offer, DeclineReason.THROTTLED, offers.energy_retry_s(offer, self.power.energy))
+        self._decline(world, offer, DeclineReason.THROTTLED, policy.energy_retry_s(offer, self.power.energy))
 
     @property
     def busy_s(self) -> float:
         """How long the clock may move until its training needs the aggregator."""
         if not self.run.was_held:
             return self.training_left_s
-        return max(STEER_S, min(HELD_S, self.run.left_s - work.LAST_SHARE * self.run.offer.deadline_s))
+        return max(STEER_S, min(HELD_S, self.run.left_s - policy.LAST_SHARE * self.run.offer.deadline_s))
 
     def pass_time(self, world: "World", seconds: float) -> None:
         """Catch up with the clock."""
@@ -364,8 +361,8 @@ class Device(StandIn):
         if self.run is None or self.training_left_s <= 0:
             return None
         run = replace(self.run, progress=1 - self.training_left_s / TRAINING_S)
-        course = work.steer(run, self.power.energy)
-        self.run = work.steered(run, course)
+        course = policy.steer(run, self.power.energy)
+        self.run = policy.steered(run, course)
         if course is Course.HOLD and not run.was_held:
             world.counts["trainings paused for energy"] += 1
         elif course is Course.FINISH:
@@ -378,13 +375,13 @@ class Device(StandIn):
 
     def _pay_for_features(self, world: "World", offer: Offer) -> bool:
         """Return whether the policy lets the task get through all pictures."""
-        paid_from = payment.of_task(offer, self.power.energy)
-        if not payment.can_pay(paid_from, self.power.energy):
+        paid_from = policy.payment_for_task(offer, self.power.energy)
+        if not policy.can_pay(paid_from, self.power.energy):
             return False
         cached = self.cached.setdefault(offer.backbone, set())
         missing = sorted(self.pictures - cached)
         for start in range(0, len(missing) or 1, BLOCK):
-            if work.steer(Run(offer, 0.0, start / (len(missing) or 1)), self.power.energy) is Course.STOP:
+            if policy.steer(Run(offer, 0.0, start / (len(missing) or 1)), self.power.energy) is Course.STOP:
                 world.counts["sums interrupted"] += 1
                 return False
             block = missing[start : start + BLOCK]
@@ -429,7 +426,7 @@ class Device(StandIn):
             world.on_summed(self, offer, payload)
             if not offer.may_wait:
                 self.owed_models = 2
-        self.labelled_in = offers.labelled_in(offer, world.retained[self.home].get(offer.job), self.labelled_in)
+        self.labelled_in = policy.labelled_in(offer, world.retained[self.home].get(offer.job), self.labelled_in)
         self._upload(world, offer, payload, samples)
         self._report_energy(world)
 

@@ -16,7 +16,7 @@ from support.inputs.strategies import random_tensors
 from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.private import Private
-from bitfleet.edge.agent.voting import vote
+from bitfleet.edge.agent.tasks import vote
 from bitfleet.protocol.model.architecture import Norm
 from bitfleet.protocol.model.precision import parse_several
 from bitfleet.protocol.networks import cnn4
@@ -45,7 +45,7 @@ def _play(steps: str) -> None:
 
 @contextmanager
 def _scripted(folder: Path, job: Job) -> Iterator[Fleet]:
-    with shortcuts.installed(), patch("bitfleet.edge.agent.voting.urandom", random.Random(0).randbytes):
+    with shortcuts.installed(), patch("bitfleet.edge.agent.tasks.urandom", random.Random(0).randbytes):
         shortcuts.ids.seed(0)
         fleet = Fleet(folder, job)
         try:

@@ -25,7 +25,7 @@ from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.versions.coverage import covers
 from bitfleet.aggregator.planner.versions.freshness import Change, Freshness
 from bitfleet.aggregator.scheduler.ladder import collected_sums, forgetting, status
-from bitfleet.edge.agent.policy.work import Course
+from bitfleet.edge.agent.policy import Course
 
 REGRESSIONS = {
     "unlabelled pictures keep no sums": "start trained; delete fir everything but-unlabelled; settle together",
@@ -86,10 +86,10 @@ REGRESSIONS = {
     ),
 }
 BROKEN_RULES = {
-    "payment.has_surplus": (True, "start solved; budget oak 120; budget fir 120; wait 700; wait 700", Code.OVERSPENT),
-    "snapshot.may_learn": (True, "start trained; budget oak 10; " + "label fir ant 1; wait 70; " * 9, Code.OVERSPENT),
-    "work._steer_training": (Course.GO_ON, "start solved; training-budget oak 0; wait 70", Code.TRAINING_BUDGET),
-    "offers.in_the_way": ("a task", "start solved; steady-labels 4", Code.LABEL_WAITS),
+    "has_surplus": (True, "start solved; budget oak 120; budget fir 120; wait 700; wait 700", Code.OVERSPENT),
+    "may_learn": (True, "start trained; budget oak 10; " + "label fir ant 1; wait 70; " * 9, Code.OVERSPENT),
+    "_steer_training": (Course.GO_ON, "start solved; training-budget oak 0; wait 70", Code.TRAINING_BUDGET),
+    "in_the_way": ("a task", "start solved; steady-labels 4", Code.LABEL_WAITS),
 }
 """Functions of the agent's policy, each with a wrong answer and a history that notices it."""
 SWAP_BETWEEN_EXPORTS = "start trained; export W4A4; swap oak ant bee; export W4A4"

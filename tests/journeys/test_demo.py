@@ -34,7 +34,7 @@ if "run" in sys.orig_argv:
 
     from bitfleet.edge.agent.backends import Backends
     from bitfleet.edge.system.board import work_mj
-    from bitfleet.edge.measure import reading as reading_module
+    from bitfleet.edge.measure import pictures as reading_module
 
     def on_cpu(self, slot, path, threads):
         energy_mj = {96: 20.0, 64: 9.0, 32: 3.0}[slot.network.input_shape[-1]]

@@ -24,7 +24,7 @@ from bitfleet.edge.connection.sharing import fleet_contact
 from bitfleet.edge.measure.document import read_document
 from bitfleet.edge.measure.ladder import NoLadder, ladder_of_fleet
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.codec import payload
 from bitfleet.simulation.local.photo_fleet import PhotoFleet
 from bitfleet.simulation.local.processes import bitfleet_command

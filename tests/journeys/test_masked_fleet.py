@@ -20,8 +20,8 @@ from urllib3.exceptions import HTTPError
 
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE
+from bitfleet.edge.agent.mask_sums import OpenedRounds
 from bitfleet.edge.connection.membership import KEY_FILE, device_key
-from bitfleet.edge.storage.opened_rounds import OpenedRounds
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.precision import FP32

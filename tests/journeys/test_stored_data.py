@@ -55,8 +55,8 @@ from bitfleet.edge.inference.session import identify, metadata, session_of, veri
 from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.system.account import Account, _newest
 from bitfleet.edge.system.budget import read_offered
-from bitfleet.edge.system.power import traffic, wakes
-from bitfleet.edge.system.power.battery import Battery
+from bitfleet.edge.system.power import schedule
+from bitfleet.edge.system.power.supply import Battery
 from bitfleet.protocol.classifier import flips as flip_rules
 from bitfleet.protocol.codec.payload import read
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
@@ -281,7 +281,7 @@ def test_a_sleeping_device_keeps_its_charge_schedule_and_traffic(tmp_path: Path,
     assert str(battery.supply.budget) == expected["budgets"]["trap"]
     accounts = expected.get("accounts on the day of writing", {"trap": {"charge_percent": 76}})
     assert battery.percent == accounts["trap"]["charge_percent"]
-    for module in (wakes, traffic):
+    for module in (schedule, schedule):
         assert asdict(module.load(state)).items() >= json.loads((state / module.FILE).read_text()).items()
 
 

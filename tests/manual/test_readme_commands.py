@@ -18,7 +18,7 @@ from support.commands.reader import Reader
 from support.inputs.cards import PI_OS, card, listing, package
 from support.servers.programs import needs
 
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.fresh_interpreter, pytest.mark.timeout(1200)]
 

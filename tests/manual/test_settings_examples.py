@@ -24,7 +24,7 @@ from bitfleet.aggregator.server.service import open_service
 from bitfleet.cli import command_of
 from bitfleet.commands.table import COMMANDS
 from bitfleet.edge.settings.config import read_config
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 
 pytestmark = pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")
 

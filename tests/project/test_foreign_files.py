@@ -25,7 +25,7 @@ from bitfleet.edge.commands.doctor import check_data
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.export.passes import to_onnx
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.model.precision import Precision

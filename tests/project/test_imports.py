@@ -89,7 +89,7 @@ def test_a_service_does_not_load_the_solver_until_it_is_needed() -> None:
 
 def test_an_agent_does_not_load_the_libraries_of_interactive_commands() -> None:
     """It needs none of these while it is idle, which is most of the time."""
-    modules = "bitfleet.__main__, bitfleet.edge.commands.settings, bitfleet.edge.agent.service"
+    modules = "bitfleet.__main__, bitfleet.edge.commands.starting, bitfleet.edge.agent.service"
     loads = f"import sys, {modules}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     unneeded = {"typer", "rich", "PIL", "cryptography.x509", "onnxruntime", "torch", "xml", "difflib", "filecmp"}

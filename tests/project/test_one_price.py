@@ -20,10 +20,9 @@ from bitfleet.aggregator.planner.rungs import ladder
 from bitfleet.aggregator.planner.rungs.options import Common, Member, member_of, options_of
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.edge.measure import document
+from bitfleet.edge.measure.assessment import Mark, marks_of, with_reading
 from bitfleet.edge.measure.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure.ladder import ladder_of_listing
-from bitfleet.edge.measure.marks import Mark, marks_of
-from bitfleet.edge.measure.whole_picture import with_reading
 from bitfleet.export import prediction
 from bitfleet.learning import rung_costs
 from bitfleet.learning.attempt import days_of, within_limits

@@ -11,7 +11,7 @@ import pytest
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts
-from bitfleet.edge.system.kernels import COST, cost_of_missing_kernels
+from bitfleet.edge.system.binaries import COST_WITHOUT_KERNELS, cost_of_missing_kernels
 from bitfleet.protocol.wire.messages import Fault
 from bitfleet.provisioning.package import extension
 from bitfleet.provisioning.package.slot import copy_agent
@@ -32,7 +32,9 @@ def test_doctor_says_what_missing_kernels_cost(tmp_path: Path):
     said = subprocess.check_output(
         [sys.executable, "-S", "-c", DOCTOR, sysconfig.get_path("purelib")], cwd=tmp_path, text=True
     )
-    assert said.startswith(f"warn bitfleet was installed without compiled kernels: {COST} install a released wheel")
+    assert said.startswith(
+        f"warn bitfleet was installed without compiled kernels: {COST_WITHOUT_KERNELS} install a released wheel"
+    )
 
 
 def test_a_single_extension_that_was_not_built_is_reported(monkeypatch: pytest.MonkeyPatch):
@@ -58,9 +60,9 @@ def test_the_kernels_compile_for_apple_silicon(module: str, tmp_path: Path):
 
 
 def test_status_names_devices_and_aggregators_without_kernels():
-    device = DeviceFacts("kitchen", "main", faults=[Fault("kernels", COST)])
+    device = DeviceFacts("kitchen", "main", faults=[Fault("kernels", COST_WITHOUT_KERNELS)])
     found = health.find(FleetFacts(1000.0, (device,), has_kernels=False))
     assert [problem.summary for problem in found] == [
         "The aggregator was installed without compiled kernels: merging updates and checking models take longer",
-        f"kitchen was installed without compiled kernels: {COST}",
+        f"kitchen was installed without compiled kernels: {COST_WITHOUT_KERNELS}",
     ]

@@ -26,10 +26,10 @@ from bitfleet.edge.inference.session import INPUT_NAME, runtime, session_of
 from bitfleet.edge.measure.board_check.synthetic import NETWORK, picture_for, synthetic_model
 from bitfleet.edge.measure.meters.base import Accuracy, MeterError
 from bitfleet.edge.measure.meters.choose import open_meter, watts_now
-from bitfleet.edge.measure.on_provider import Trial
 from bitfleet.edge.measure.quick import PictureCost, with_energy
+from bitfleet.edge.measure.trial import Trial
 from bitfleet.edge.settings.camera import CameraConfig
-from bitfleet.edge.system.cpu_clock import wait_for_idle_clock
+from bitfleet.edge.system.board import wait_for_idle_clock
 from bitfleet.edge.system.memory import memory
 from bitfleet.edge.system.stopwatch import Calls, repeat
 from bitfleet.edge.training.task import TrainingTask, start_child
@@ -181,8 +181,8 @@ def _cost(run: Run, calls: Calls, meter: str) -> PictureCost:
 
 def training(meter: str, threads: int) -> Training:
     """Train a network with random weights on one batch."""
-    from bitfleet.edge.training.engine.learner import EngineLearner  # noqa: PLC0415 (not built everywhere)
     from bitfleet.edge.training.engine.probe import probe  # noqa: PLC0415
+    from bitfleet.edge.training.engine.trainer import EngineLearner  # noqa: PLC0415 (not built everywhere)
 
     network = networks.parse(TRAINING.architecture)
     tensors = initial_tensors(network, FP32, 0)

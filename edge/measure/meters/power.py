@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 
 from bitfleet.common.threads import running_thread
 from bitfleet.edge.measure.meters.base import Accuracy, Description, Meter, MeterError, Reading
-from bitfleet.edge.system.cpu_clock import wait_for_idle_clock
+from bitfleet.edge.system.board import wait_for_idle_clock
 
 T = TypeVar("T")
 

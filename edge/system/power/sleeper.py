@@ -8,23 +8,86 @@ While a board is awake, both services run as usual. For a wake, they are started
 
 import fcntl
 import logging
+import os
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config, read_config
+from bitfleet.edge.storage import files
 from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE
-from bitfleet.edge.system.board import DEVICE_TREE, read_optional
-from bitfleet.edge.system.power import alarm, bootloader, halt, policy, stored
-from bitfleet.edge.system.power.battery import Battery
+from bitfleet.edge.system.board import DEVICE_TREE, read_optional, read_text
+from bitfleet.edge.system.power import bootloader, policy, supply
 from bitfleet.edge.system.power.bootloader import HALTED_W, SETTING, Bootloader, BootloaderError
-from bitfleet.edge.system.power.halt import Halt
+from bitfleet.edge.system.power.supply import Battery, Halt
 from bitfleet.edge.system.waiting import READY, RUN_FOLDER, notify
+
+# --- The alarm that switches the board on again ---
+
+CLOCK: Final = Path("/sys/class/rtc/rtc0")
+SHORTEST_SLEEP_S: Final = 30
+"""An alarm that rings while the board is still shutting down is lost, and the board would stay off."""
+COMMAND_S: Final = 30.0
+
+
+class AlarmError(Exception):
+    """The alarm is not known to be set, so the board must stay on."""
+
+
+def set_alarm(sleep_s: float, command: Sequence[str] = (), clock: Path = CLOCK) -> float:
+    """Set the alarm with `command`, or else in the real-time clock. Returns its Unix time. Raises AlarmError."""
+    seconds = max(SHORTEST_SLEEP_S, round(sleep_s))
+    wake_at = int(time.time()) + seconds
+    if command:
+        _run_sleep_command(command, seconds, wake_at)
+    else:
+        _set_clock(clock, seconds)
+    return wake_at
+
+
+def check_clock(clock: Path) -> None:
+    if not (clock / "wakealarm").exists():
+        raise AlarmError("this board has no real-time clock with an alarm: set sleep_command")
+
+
+def _set_clock(clock: Path, seconds: int) -> None:
+    """The alarm is relative, because the clock may never have been set. A pending one has to be cleared first."""
+    file = clock / "wakealarm"
+    check_clock(clock)
+    try:
+        file.write_text("0", encoding="ascii")
+        file.write_text(f"+{seconds}", encoding="ascii")
+        rings_at = read_text(file)
+    except OSError as error:
+        raise AlarmError(f"{file}: {error.strerror}") from error
+    now = read_optional(clock / "since_epoch")
+    if not (rings_at.isdecimal() and now.isdecimal() and seconds / 2 < int(rings_at) - int(now) <= seconds):
+        raise AlarmError(f"{file}: the clock did not keep the alarm")
+
+
+def _run_sleep_command(command: Sequence[str], seconds: int, wake_at: int) -> None:
+    when = datetime.fromtimestamp(wake_at, UTC).astimezone().isoformat()
+    variables = {"BITFLEET_SLEEP_S": str(seconds), "BITFLEET_WAKE_AT": when}
+    try:
+        ran = subprocess.run(
+            command, stdin=subprocess.DEVNULL, env=os.environ | variables, timeout=COMMAND_S, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise AlarmError(f"sleep_command did not finish in {COMMAND_S:g} s") from None
+    except OSError as error:
+        raise AlarmError(f"sleep_command: {error.strerror}") from error
+    if ran.returncode:
+        raise AlarmError(f"sleep_command exited with status {ran.returncode}")
+
+
+# --- The sleeper ---
 
 log = logging.getLogger(__name__)
 
@@ -138,7 +201,9 @@ class Sleeper:
         """Return once the board is shutting down."""
         self._battery.look()
         booted_at = time.time() - self._board.monotonic()
-        is_attended = is_owners_boot(stored.load(self._sleep_file, Sleep), booted_at) and not self._battery.is_low
+        is_attended = (
+            is_owners_boot(files.load_numbers(self._sleep_file, Sleep), booted_at) and not self._battery.is_low
+        )
         if is_attended:
             self._stay_awake()
         self._inspect(is_attended=is_attended)
@@ -177,11 +242,11 @@ class Sleeper:
         supply = replace(self._battery.supply, off_w=self._config.off_w or self._halt.off_w)
         sleep_s = policy.next_sleep_s(supply, self._battery.percent)
         try:
-            alarm_at = alarm.set_alarm(sleep_s, self._config.sleep_command, self._board.path(alarm.CLOCK))
-        except alarm.AlarmError as error:
+            alarm_at = set_alarm(sleep_s, self._config.sleep_command, self._board.path(CLOCK))
+        except AlarmError as error:
             self._report_staying_on(str(error))
             return False
-        stored.save(self._sleep_file, Sleep(time.time(), alarm_at))
+        files.save_numbers(self._sleep_file, Sleep(time.time(), alarm_at))
         log.info("sleeps for %.0f s", alarm_at - time.time())
         if why := self._board.shut_down("poweroff"):
             self._report_staying_on(why)
@@ -192,9 +257,9 @@ class Sleeper:
         self._report(Halt())
         try:
             if not self._config.sleep_command:
-                alarm.check_clock(self._board.path(alarm.CLOCK))
+                check_clock(self._board.path(CLOCK))
             found = bootloader.read(self._board.path(DEVICE_TREE)) if self._config.depends_on_bootloader else None
-        except alarm.AlarmError as error:
+        except AlarmError as error:
             self._report_staying_on(str(error))
         except BootloaderError as error:
             problem = f"it may draw {HALTED_W} W while asleep: its bootloader cannot be read ({error})"
@@ -249,7 +314,7 @@ class Sleeper:
         if found.problem:
             log.error("%s", found.problem)
         self._halt = found
-        halt.save(self._board.path(halt.FILE), found)
+        supply.save_halt(self._board.path(supply.HALT_FILE), found)
 
     def _wait_while_awake(self) -> None:
         logged = ""

@@ -1,6 +1,6 @@
 """The quantizers of activations, and the gradients of their steps and offsets.
 
-`edge.training.reference.quantizers.activations` has the mathematics.
+`edge.training.reference.quantizers` has the mathematics.
 """
 
 from dataclasses import dataclass

@@ -9,8 +9,8 @@ from bitfleet.edge.training.engine.network import Watch
 from bitfleet.edge.training.engine.optimizer import Penalty, power_sums
 from bitfleet.edge.training.engine.weights import Weight
 from bitfleet.edge.training.engine.workspace import Workspace
+from bitfleet.edge.training.grids import best_step, best_step_and_zero
 from bitfleet.edge.training.hyperparameters import AVERAGING, STRENGTH, UNIFORM_KURTOSIS
-from bitfleet.edge.training.step_search import best_step, best_step_and_zero
 from bitfleet.protocol.model.architecture import Kind, Layer, Role
 from bitfleet.protocol.model.precision import MIN_STEP, Float32, activation_range, max_code
 

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.edge.training.engine import _kernels
-from bitfleet.edge.training.swap import allow_swapping
+from bitfleet.edge.training.memory import allow_swapping
 from bitfleet.protocol.costs.training_memory import Buffer, Layout
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Float32, UInt8

@@ -22,17 +22,13 @@ from bitfleet.edge.training.hyperparameters import (
     MOMENTUM,
     SIDE_RATE,
     SQUARES_MOMENTUM,
-    STEP_RATE,
-    WEIGHT_DECAY,
     adam_rate,
     group_of,
     relative_rate,
 )
-from bitfleet.edge.training.reference.model import Model
+from bitfleet.edge.training.reference.network import Model
 from bitfleet.protocol.model.architecture import Role
 from bitfleet.protocol.model.method import centres_of, trained_part
-
-__all__ = ["MOMENTUM", "STEP_RATE", "WEIGHT_DECAY", "Adam", "Group", "Optimizer", "optimizer_for"]
 
 
 @dataclass

@@ -5,9 +5,12 @@ Results are reproducible with one thread. `python -m bitfleet.edge.training.refe
 """
 
 import math
+import platform
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial
+from pathlib import Path
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -17,41 +20,78 @@ from torch.nn import functional
 
 from bitfleet.datasets import Dataset, Pictures
 from bitfleet.datasets.dataset import Labels
-from bitfleet.edge.training.augmentation import MAX_SHIFT, SMALLEST_CROP, cropped, resized, shifted
-from bitfleet.edge.training.reference.blas import prefer_openblas
-from bitfleet.edge.training.reference.calibration import StepSearch
-from bitfleet.edge.training.reference.methods import method_for
-from bitfleet.edge.training.reference.methods.algorithms import Term
-from bitfleet.edge.training.reference.model import Model
-from bitfleet.edge.training.reference.network import Network
+from bitfleet.edge.training.grids import best_step, best_step_and_zero
+from bitfleet.edge.training.reference.methods import Term, method_for
+from bitfleet.edge.training.reference.network import Model, Network
 from bitfleet.edge.training.reference.optimizer import Adam, Optimizer, optimizer_for
-from bitfleet.edge.training.rungs import outputs_of, rungs_of
 from bitfleet.edge.training.session import (
-    LONGEST_GRADIENT,
-    LONGEST_TUNING_GRADIENT,
     Score,
     longest_gradient,
+    outputs_of,
+    resized,
+    rungs_of,
     train_with,
 )
 from bitfleet.edge.training.task import Progress, TrainingResult, TrainingTask, Work, answer_with, serve
 from bitfleet.protocol import networks
-from bitfleet.protocol.costs.training_memory import MEASURE_BATCH
-from bitfleet.protocol.model.architecture import Layer, Role, Tensors
+from bitfleet.protocol.model.architecture import Kind, Layer, Role, Tensors
 from bitfleet.protocol.model.method import Method, trained_network, trained_part
-from bitfleet.protocol.model.precision import Float32, parse_several
+from bitfleet.protocol.model.precision import MIN_STEP, Float32, parse_several
 
-__all__ = [
-    "LONGEST_GRADIENT",
-    "LONGEST_TUNING_GRADIENT",
-    "MAX_SHIFT",
-    "MEASURE_BATCH",
-    "SMALLEST_CROP",
-    "MomentPool",
-    "TorchLearner",
-    "cropped",
-    "shifted",
-    "train",
-]
+
+class StepSearch:
+    """An activation stage that sets the steps of scale groups, layer by layer."""
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._seen: set[str] = set()
+
+    @torch.no_grad()
+    def __call__(self, layer: Layer, x: Tensor) -> Tensor:
+        """Set or widen the step of the layer's group to suit x, float32[N, …], then quantize."""
+        bits = self._network.architecture.activation_bits(layer.scale, self._network.precision)
+        if bits <= 8:
+            log_step = self._network.value(layer.scale, Role.ACTIVATION_LOG_STEP)
+            best = self._best(layer, x, bits)
+            log_step.copy_(torch.maximum(log_step, best) if layer.scale in self._seen else best)
+            self._seen.add(layer.scale)
+        return self._network.activate(layer, x)
+
+    def _best(self, layer: Layer, x: Tensor, bits: int) -> Tensor:
+        """The best log step. For a signed narrow group, which has one member, it also sets the offset."""
+        if layer.kind is not Kind.RECODE or not layer.signed:
+            return best_log_step(x.clamp_max(layer.ceiling), bits, signed=layer.signed)
+        offset = self._network.value(layer.name, Role.ACTIVATION_OFFSET)
+        if bits == 1:
+            return (x - offset.view(-1, 1, 1)).abs().mean().clamp_min(float(MIN_STEP)).log().reshape(1)
+        log_step, lowest = best_log_step_and_offset(x, bits)
+        offset.copy_(lowest)
+        return log_step
+
+
+def best_log_step(x: Tensor, bits: int, *, signed: bool) -> Tensor:
+    """float32[1], the log step of least squared error for values x, float32[N, …]."""
+    return torch.tensor([best_step(x.numpy(force=True), bits, signed=signed)], device=x.device).log()
+
+
+def best_log_step_and_offset(x: Tensor, bits: int) -> tuple[Tensor, Tensor]:
+    """The log step and the lowest level, float32[1] each, of least squared error for values x, float32[N, …]."""
+    step, zero = best_step_and_zero(x.numpy(force=True), bits)
+    log_step = torch.tensor([step], device=x.device).log()
+    return log_step, -zero * log_step.exp()
+
+
+DEBIAN_OPENBLAS: Final = "/openblas-pthread/"
+"""The folder of `libopenblas0-pthread`. NumPy's wheels load an OpenBLAS of their own, which PyTorch does not use."""
+
+
+def prefer_openblas(maps: Path = Path("/proc/self/maps")) -> None:
+    """Turn oneDNN off for this process if it has only its reference loop and PyTorch has loaded OpenBLAS."""
+    if platform.machine() != "aarch64" or torch.ops.mkldnn._is_mkldnn_acl_supported():  # noqa: SLF001
+        return
+    if maps.exists() and DEBIAN_OPENBLAS in maps.read_text(encoding="utf-8", errors="replace"):
+        torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
+
 
 Float64 = npt.NDArray[np.float64]
 

@@ -49,7 +49,7 @@ from bitfleet.common.terminal import say
 from bitfleet.datasets.label_table import counted
 from bitfleet.edge.settings.config import read_toml
 from bitfleet.edge.storage.temporary import temporary_folder
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.text import printable
 from bitfleet.provisioning.flash import FlashError, agent_package, pictures, power, ssh
 from bitfleet.provisioning.flash import pi_os as pi

@@ -13,7 +13,7 @@ from bitfleet.edge.camera.page.keys import digest_of, new_key
 from bitfleet.edge.commands.camera import print_link
 from bitfleet.edge.commands.options import JOIN_TOKEN, join_token
 from bitfleet.edge.settings.config import parse_config, read_toml
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.text import printable
 from bitfleet.provisioning.flash import FlashError, camera
 from bitfleet.provisioning.flash.fleet import Fleet

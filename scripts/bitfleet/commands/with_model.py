@@ -43,7 +43,7 @@ measure.command_class = of_measure.MeasureCommand  # type: ignore[attr-defined]
 
 def _what_to_measure(options: dict[str, Any]) -> dict[str, Any]:
     """Return the options that lead to the model in use, and let a whole installation make its ladder."""
-    from bitfleet.edge.commands.measuring_ladder import WithoutFleet, is_exact_model
+    from bitfleet.edge.commands.measuring import WithoutFleet, is_exact_model
 
     learned = LEARNED if _has_learned_file() and not _names_an_agent(options) else None
     if learned and (is_agent_only() or not is_exact_model(learned)):

@@ -20,8 +20,7 @@ from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.edge.inference.kernel_choice import describe_machine
 from bitfleet.edge.measure.meters.choose import AUTO, open_meter
-from bitfleet.edge.measure.pictures import pictures_or_noise
-from bitfleet.edge.measure.reading import time_reading
+from bitfleet.edge.measure.pictures import pictures_or_noise, time_reading
 from bitfleet.edge.system.board import processor, work_mj
 from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.errors import Error

@@ -95,7 +95,7 @@ def _of_trainer(
     import torch  # noqa: PLC0415 (takes seconds to load)
 
     from bitfleet.edge.training.reference import methods, trainer  # noqa: PLC0415
-    from bitfleet.edge.training.reference.model import Model  # noqa: PLC0415
+    from bitfleet.edge.training.reference.network import Model  # noqa: PLC0415
 
     trainer.use_threads(1)
     trained = Model(model.network, (precision,), model.tensors(precision), processor)

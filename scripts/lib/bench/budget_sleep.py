@@ -27,8 +27,8 @@ from bench.harness import progress, ratios, scratch, wait
 from bitfleet.edge.camera.view import STILL_S
 from bitfleet.edge.inference.runtime import SLOTS_FILE, read_slots
 from bitfleet.edge.storage.files import MODELS_FOLDER
-from bitfleet.edge.system.first_boot.boot_file import to_toml
-from bitfleet.edge.system.power import wakes
+from bitfleet.edge.system.first_boot import to_toml
+from bitfleet.edge.system.power import schedule
 from bitfleet.simulation.local.photo_fleet import PhotoFleet
 from bitfleet.simulation.local.processes import Child, ProcessFailed, bitfleet_command
 
@@ -85,7 +85,7 @@ class Sleepers(PhotoFleet):
 
     def synchronize(self, name: str) -> float:
         """Run the wake at which an hour has passed."""
-        wakes.make_due(self.folder / name)
+        schedule.make_due(self.folder / name)
         return self.run(name, "run", "--once", "--sleep", "600")
 
     def device(self, name: str) -> dict[str, object]:

@@ -15,10 +15,10 @@ from typing import Final
 
 from evidence import Figure, at_least, at_most, measured
 
-from bitfleet.edge.system.power import policy, wakes
+from bitfleet.edge.system.power import policy, schedule
 from bitfleet.edge.system.power.gauges import Reading
 from bitfleet.edge.system.power.policy import Level, Supply
-from bitfleet.edge.system.power.wakes import Outcome, Wakes
+from bitfleet.edge.system.power.schedule import Outcome, Wakes
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import J_PER_WH, Budget
 
@@ -85,15 +85,15 @@ class Board:
         percent = self._level.usable_percent
         sleep_s = policy.next_sleep_s(SUPPLY, percent)
         self._charge_j -= self._wake_j
-        if wakes.is_due(self._wakes, now, sleep_s):
+        if schedule.is_due(self._wakes, now, sleep_s):
             self._charge_j -= SYNC_J
-            self._wakes = wakes.synchronized(self._wakes, Outcome.QUIET, now, sleep_s, SUPPLY.sync_s)
+            self._wakes = schedule.synchronized(self._wakes, Outcome.QUIET, now, sleep_s, SUPPLY.sync_s)
             if now >= self._train_at and policy.may_train(SUPPLY, percent):
                 self._charge_j -= TRAINING_J
                 self._train_at = now + TRAINING_EVERY_S
                 year.trainings += 1
         else:
-            self._wakes = wakes.skipped(self._wakes, sleep_s)
+            self._wakes = schedule.skipped(self._wakes, sleep_s)
         self._is_dead = self._charge_j <= 0
         year.pictures += not self._is_dead
         self._wake_at += sleep_s

@@ -28,7 +28,7 @@ from bitfleet.edge.inference.classifier import feature_tasks
 from bitfleet.edge.inference.runtime import ModelSlot, Runtime
 from bitfleet.edge.inference.session import session_of
 from bitfleet.edge.storage.files import MODELS_FOLDER
-from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.engine.trainer import EngineLearner
 from bitfleet.edge.training.process import FeaturesRequest
 from bitfleet.edge.training.task import TrainingTask, read_result
 from bitfleet.export.calibration import synthetic

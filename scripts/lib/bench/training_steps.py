@@ -17,7 +17,7 @@ from torch.nn import functional
 
 from bench.harness import progress
 from bitfleet.edge.inference.session import session_of
-from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.engine.trainer import EngineLearner
 from bitfleet.edge.training.hyperparameters import MOMENTUM, ROOT_EPSILON
 from bitfleet.edge.training.reference.trainer import TorchLearner
 from bitfleet.edge.training.task import TrainingTask

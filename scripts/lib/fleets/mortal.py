@@ -34,7 +34,7 @@ from bitfleet.edge.agent.loop import Agent
 from bitfleet.edge.agent.provisioning import Provisioner
 from bitfleet.edge.connection.membership import device_key
 from bitfleet.edge.settings.config import read_config
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle
 from bitfleet.protocol.wire.tasks import kind_of
 from bitfleet.simulation.local.processes import NOTHING, Child, Children, ProcessFleet
 from fleets.launcher import LIBRARY, ForkedChild

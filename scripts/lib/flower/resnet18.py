@@ -15,7 +15,7 @@ from torch.nn import functional
 
 from bitfleet.datasets import load
 from bitfleet.datasets.dataset import Numbers
-from bitfleet.edge.training.augmentation import flipped, varied
+from bitfleet.edge.training.session import flipped, varied
 from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.model.architecture import InputShape, Tensors
 from bitfleet.protocol.networks import DEFAULT_NETWORK

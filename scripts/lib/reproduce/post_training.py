@@ -14,7 +14,7 @@ import torch
 
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
-from bitfleet.edge.training.reference.model import Model
+from bitfleet.edge.training.reference.network import Model
 from bitfleet.export import ort
 from bitfleet.export.passes import to_onnx
 from bitfleet.export.reference import IntegerNetwork

@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.architecture import Architecture, Role, Tensors

@@ -15,9 +15,9 @@ from remote_aggregator import RemoteAggregator
 from support.inputs.cards import PI_OS, package
 from support.servers.programs import needs
 
-from bitfleet.edge.agent.updating.updater import read_key
+from bitfleet.edge.agent.agent_update import read_key
 from bitfleet.edge.camera.page.keys import digest_of
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.package.release_key import read_private
 
 pytestmark = pytest.mark.processes

@@ -19,7 +19,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Export, LeafSum, Model, Round, Update
-from bitfleet.edge.agent.voting import masked_vote, vote
+from bitfleet.edge.agent.tasks import masked_vote, vote
 from bitfleet.export.weights import Weights, weights_file
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import decode

@@ -19,8 +19,7 @@ from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.fine_tuning import FIRST_STEP_RECIPE
 from bitfleet.aggregator.storage.tables import BaseStep, DeviceSums, Round
-from bitfleet.edge.connection.downloads import BaseModels, Broadcasts, Downloads
-from bitfleet.edge.storage.weight_sources import weight_sources
+from bitfleet.edge.connection.downloads import BaseModels, Broadcasts, Downloads, weight_sources
 from bitfleet.export.check import export_model
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode

@@ -41,12 +41,11 @@ from bitfleet.edge.inference.kernel_choice import describe_machine
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.measure.history import Entry, remember
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.storage.journal import read_record
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle, read_record
 from bitfleet.edge.storage.outbox import Residuals
 from bitfleet.edge.system.account import Account
 from bitfleet.edge.system.cores import usable_cores
-from bitfleet.edge.system.power import traffic, wakes
+from bitfleet.edge.system.power import schedule
 from bitfleet.edge.training.process import Trainer, TrainerChild, TrainerLimits, TrainingRequest
 from bitfleet.edge.training.task import Progress
 from bitfleet.protocol.codec.payload import Content, Header, encode
@@ -832,8 +831,8 @@ def test_a_wake_finishes_its_work_and_leaves(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-220"""
-    monkeypatch.setattr("bitfleet.edge.agent.stay.AFTER_WORK_S", 0.0)
-    monkeypatch.setattr("bitfleet.edge.agent.stay.PATIENCE_S", 600.0)
+    monkeypatch.setattr("bitfleet.edge.agent.power.AFTER_WORK_S", 0.0)
+    monkeypatch.setattr("bitfleet.edge.agent.power.PATIENCE_S", 600.0)
     device.once = True
     with device.running(replace(device.config, sleep_s=7200.0)) as agent:
         assert aggregator.wait_for(Birth).sync_s == 7200
@@ -841,19 +840,19 @@ def test_a_wake_finishes_its_work_and_leaves(
         aggregator.wait_for(State, lambda state: state.status is Status.OFFLINE)
         assert agent.has_left
     assert Runtime.restore(device.folder / "models")[0].current is not None
-    assert wakes.load(device.folder).tried_at
+    assert schedule.load_wakes(device.folder).tried_at
 
 
 def test_a_wake_without_an_aggregator_gives_up(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bitfleet.edge.agent.stay.PATIENCE_S", 0.0)
+    monkeypatch.setattr("bitfleet.edge.agent.power.PATIENCE_S", 0.0)
     aggregator.say_state(online=False)
     device.once = True
     with device.running() as agent:
         eventually(lambda: agent.has_left, "the end of the wake", within_s=60)
-    assert wakes.load(device.folder).failures == 1
-    assert not wakes.must_connect(device.config, 60.0)
+    assert schedule.load_wakes(device.folder).failures == 1
+    assert not schedule.must_connect(device.config, 60.0)
 
 
 def test_an_agent_leaves_a_metered_link_whose_limit_is_reached(device: Device, aggregator: ScriptedAggregator) -> None:
@@ -862,7 +861,7 @@ def test_an_agent_leaves_a_metered_link_whose_limit_is_reached(device: Device, a
     with device.running(config) as agent:
         assert aggregator.wait_for(Birth).metered_mb_per_month == 0.005
         eventually(lambda: agent.has_left, "the end of the connection", within_s=60)
-    assert traffic.load(device.folder).used_bytes > 5000
-    wakes.make_due(device.folder)
-    assert not wakes.must_connect(config, 0.0)
-    assert wakes.must_connect(replace(config, metered_mb_per_month=100.0), 0.0)
+    assert schedule.load_traffic(device.folder).used_bytes > 5000
+    schedule.make_due(device.folder)
+    assert not schedule.must_connect(config, 0.0)
+    assert schedule.must_connect(replace(config, metered_mb_per_month=100.0), 0.0)

@@ -172,7 +172,7 @@ def test_the_trainer_stays_for_the_next_round_until_other_work_needs_its_memory(
 
 @pytest.mark.linux
 def test_on_a_small_board_the_trainer_and_other_work_take_turns(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bitfleet.edge.agent.policy.memory_turns.FOLLOW_UP_S", 0.0)
+    monkeypatch.setattr("bitfleet.edge.agent.policy.FOLLOW_UP_S", 0.0)
 
     def has_swap_file(process: psutil.Process) -> bool:
         files = map(os.path.realpath, Path(f"/proc/{process.pid}/fd").iterdir())
@@ -292,7 +292,7 @@ def test_a_killed_process_declines_only_its_own_task(scene: Scene) -> None:
 def test_models_arrive_while_a_share_hangs(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """BF-112. It hangs for scans and for a task, and still when the agent stops and starts."""
     aggregator, responds = scene.aggregator, threading.Event()
-    for name in ("daemon.scan_pace.HANGS_AFTER_S", "daemon.pictures.START_S", "training.process._QUIET_S"):
+    for name in ("agent.scan_pace.HANGS_AFTER_S", "agent.pictures.START_S", "training.process._QUIET_S"):
         monkeypatch.setattr(f"bitfleet.edge.{name}", 0.3)
     with scene.device.running(scene.config), scene.holding(PICTURE):
         before = aggregator.wait_for(Birth, lambda birth: birth.samples and not birth.faults)
@@ -409,7 +409,7 @@ def test_weights_pass_through_memory_if_they_fit_and_the_update_is_the_same(
 ) -> None:
     memory = tmp_path / "memory"
     memory.mkdir()
-    monkeypatch.setattr("bitfleet.edge.agent.transient_files.SHARED_MEMORY", memory)
+    monkeypatch.setattr("bitfleet.edge.agent.memory_plan.SHARED_MEMORY", memory)
     work = scene.config.state_dir / "work"
     with scene.device.running(scene.config):
         scene.aggregator.wait_for(Birth)
@@ -418,7 +418,7 @@ def test_weights_pass_through_memory_if_they_fit_and_the_update_is_the_same(
         assert not (work / BASE).exists()
         assert not list(memory.iterdir())
         sample = measure(last_update(work), "sign")
-        monkeypatch.setattr("bitfleet.edge.agent.transient_files.usable_memory_bytes", lambda: 150 << 20)
+        monkeypatch.setattr("bitfleet.edge.agent.memory_plan.usable_memory_bytes", lambda: 150 << 20)
         scene.train("tight", recipe="sign")
         assert scene.accept("tight").digest == digest
         assert (work / BASE).exists()
@@ -428,7 +428,7 @@ def test_weights_pass_through_memory_if_they_fit_and_the_update_is_the_same(
 def test_training_outlives_its_folder_in_memory(scene: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     memory = tmp_path / "memory"
     memory.mkdir()
-    monkeypatch.setattr("bitfleet.edge.agent.transient_files.SHARED_MEMORY", memory)
+    monkeypatch.setattr("bitfleet.edge.agent.memory_plan.SHARED_MEMORY", memory)
 
     def lose_folder_before(file: str, task: str) -> None:
         with scene.holding(file):

@@ -20,8 +20,7 @@ from bitfleet.edge.agent.gates import (
     TemperatureGate,
     first_closed,
 )
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import GATED, Lifecycle
+from bitfleet.edge.storage.journal import GATED, Journal, Lifecycle
 from bitfleet.edge.system.board import read_temperature_c
 from bitfleet.protocol.wire.messages import DeclineReason
 

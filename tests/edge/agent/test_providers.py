@@ -34,7 +34,7 @@ from bitfleet.edge.inference import providers
 from bitfleet.edge.inference.providers import ProviderFailed
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.measure.meters.base import ModelledMeter
-from bitfleet.edge.measure.on_provider import Trial
+from bitfleet.edge.measure.trial import Trial
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.journal import Journal

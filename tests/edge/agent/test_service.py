@@ -7,7 +7,7 @@ import pytest
 from bitfleet.edge.agent.service import join
 from bitfleet.edge.connection.join import JoinError
 from bitfleet.edge.settings.config import read_config
-from bitfleet.edge.settings.starting import AgentStart
+from bitfleet.edge.settings.finding import AgentStart
 
 NOBODY = "http://127.0.0.1:9"
 

@@ -13,7 +13,7 @@ from bitfleet.edge.measure.meters.base import (
     Reading,
     Span,
 )
-from bitfleet.edge.measure.meters.pausable import PausableMeter
+from bitfleet.edge.measure.meters.views import PausableMeter
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Purpose, Spent
 
 MEASURED, MODELLED = EnergySource.MEASURED, EnergySource.MODELLED

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from bitfleet.edge.agent import transient_files
-from bitfleet.edge.agent.transient_files import transient_folder
+from bitfleet.edge.agent import memory_plan
+from bitfleet.edge.agent.memory_plan import transient_folder
 
 WORK = Path("work")
 HOLDER = """
@@ -25,8 +25,8 @@ with temporary_folder(Path(sys.argv[1])) as folder:
 
 @pytest.fixture
 def memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(transient_files, "SHARED_MEMORY", tmp_path / "memory")
-    monkeypatch.setattr(transient_files, "usable_memory_bytes", lambda: 1 << 60)
+    monkeypatch.setattr(memory_plan, "SHARED_MEMORY", tmp_path / "memory")
+    monkeypatch.setattr(memory_plan, "usable_memory_bytes", lambda: 1 << 60)
     return tmp_path / "memory"
 
 

@@ -28,8 +28,7 @@ from bitfleet.edge.system.account import Account
 from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.system.budget import write_offered
 from bitfleet.edge.system.credit import Limit
-from bitfleet.edge.system.process_account import ProcessAccount
-from bitfleet.edge.system.processor_time import Timesheet
+from bitfleet.edge.system.processor_time import ProcessAccount, Timesheet
 from bitfleet.protocol.costs.budget import MAINS, Budget
 
 COSTLY_SENSOR = """

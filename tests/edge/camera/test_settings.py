@@ -12,11 +12,11 @@ from support.commands.flash_command import AGGREGATOR, flash
 from bitfleet.edge.camera.choices import Choices
 from bitfleet.edge.camera.page.address import address_of, is_own
 from bitfleet.edge.camera.page.keys import Keys, digest_of
-from bitfleet.edge.commands.settings import settings_of
+from bitfleet.edge.commands.starting import settings_of
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import read_config
-from bitfleet.edge.system.first_boot.takeover import take_over
+from bitfleet.edge.system.first_boot import take_over
 
 SETTINGS = """
 [camera]

@@ -18,7 +18,7 @@ from bitfleet.edge.camera.pace import Pace
 from bitfleet.edge.camera.view import View
 from bitfleet.edge.settings.camera import WHOLE, CameraConfig
 from bitfleet.edge.system.account import Account
-from bitfleet.edge.system.first_boot.boot_file import to_toml
+from bitfleet.edge.system.first_boot import to_toml
 from bitfleet.simulation.local.processes import bitfleet_command
 
 pytestmark = pytest.mark.processes

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.edge.commands import adding_pytorch
-from bitfleet.edge.commands.adding_pytorch import how_to_add_pytorch
+from bitfleet.edge.commands import doctor
+from bitfleet.edge.commands.doctor import how_to_add_pytorch
 
 
 @pytest.mark.parametrize(
@@ -20,7 +20,7 @@ from bitfleet.edge.commands.adding_pytorch import how_to_add_pytorch
 )
 def test_the_line_fits_the_installation(tmp_path: Path, monkeypatch, prefix: str, release: str, advice: str) -> None:
     (tmp_path / "release").write_text(release)
-    monkeypatch.setattr(adding_pytorch, "TEGRA_RELEASE", tmp_path / "release")
+    monkeypatch.setattr(doctor, "TEGRA_RELEASE", tmp_path / "release")
     monkeypatch.setattr(sys, "prefix", prefix)
     assert advice in how_to_add_pytorch("torch>=2", for_cuda=True)
     monkeypatch.setenv("BITFLEET_LAUNCHER", "/usr/lib/bitfleet-edge/launch")

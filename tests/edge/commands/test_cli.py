@@ -20,8 +20,7 @@ from bitfleet.datasets import load as load_pictures
 from bitfleet.edge.commands.codecs import SHOWN
 from bitfleet.edge.connection.membership import device_key
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.storage.journal import load
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle, load
 from bitfleet.edge.training.reference.trainer import train
 from bitfleet.edge.training.task import TrainingTask, write_result
 from bitfleet.protocol.model.initial import initial_tensors

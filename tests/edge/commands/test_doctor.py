@@ -14,10 +14,9 @@ from support.servers.brokers import home_broker
 from support.servers.programs import needs_mosquitto
 
 from bitfleet.aggregator import ports
-from bitfleet.edge.commands import doctor
+from bitfleet.edge.commands import doctor, fleet_checks
 from bitfleet.edge.commands.doctor import Finding, check_runtime, examine
 from bitfleet.edge.commands.findings import Verdict
-from bitfleet.edge.connection import size_probe
 from bitfleet.edge.connection.membership import MEMBERSHIP_FILE, Membership, device_key, save_membership
 from bitfleet.edge.connection.mqtt import V5, V311
 from bitfleet.edge.inference import providers
@@ -26,7 +25,7 @@ from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE
 from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.system.gpu import has_nvidia_gpu
+from bitfleet.edge.system.board import has_nvidia_gpu
 from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import Backend
 from bitfleet.protocol.wire.signing import SigningKey
@@ -81,7 +80,7 @@ def test_a_healthy_device_passes_every_check(member: Config, tmp_path: Path, kin
 def test_a_limit_that_the_broker_does_not_announce_is_a_failure(
     member: Config, monkeypatch: pytest.MonkeyPatch, limit: str, version: int, verdict: Verdict, detail: str
 ) -> None:
-    monkeypatch.setattr(size_probe, "V5", version)
+    monkeypatch.setattr(fleet_checks, "V5", version)
     with home_broker(member.state_dir / "broker", setting=limit) as url:
         save_membership(member.state_dir, Membership("pi-1", "test", SERVER, str(url)))
         finding = doctor.check_broker(member)

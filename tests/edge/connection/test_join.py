@@ -10,13 +10,12 @@ import urllib3
 from support.commands.edge_support import reply, serving
 
 from bitfleet.edge.agent.provisioning import Provisioner
-from bitfleet.edge.commands.settings import settings_of
+from bitfleet.edge.commands.starting import settings_of
 from bitfleet.edge.connection.join import JoinError, NameTaken, OtherFleet, Pending, TokenRefused, Unavailable, join
 from bitfleet.edge.connection.membership import Membership, MembershipError, device_key, leave_fleet, load_membership
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Journal, Lifecycle
 from bitfleet.protocol.wire.membership import join_bytes
 from bitfleet.protocol.wire.signing import SigningKey
 

@@ -25,9 +25,9 @@ from bitfleet.aggregator.transport.certificates import Authority, Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, Guard, open_broker
 from bitfleet.edge.commands.findings import Finding, Verdict
 from bitfleet.edge.commands.fleet_checks import check_aggregator, check_broker, check_certificate, check_tls
+from bitfleet.edge.connection.join import Renewal
 from bitfleet.edge.connection.membership import Membership, save_membership
 from bitfleet.edge.connection.mqtt import V5, V311, Address, CertificateRejected, Connection
-from bitfleet.edge.connection.renewal import Renewal
 from bitfleet.edge.connection.trust import Trust, TrustError
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import exclusive_lock
@@ -212,7 +212,7 @@ class Aggregator:
 @pytest.fixture
 def watched(member: Member, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Renewal]]:
     """A renewal loop with a short interval."""
-    monkeypatch.setattr("bitfleet.edge.connection.renewal.LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr("bitfleet.edge.connection.join.LOOK_EVERY_S", 0.02)
     with urllib3.PoolManager() as http:
 
         def of(url: str) -> Renewal:

@@ -39,7 +39,7 @@ def models(tmp_path: Path) -> list[Path]:
 @pytest.fixture
 def undisturbed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the command keep its results although other tests take its core."""
-    code = "import bitfleet.edge.measure.disturbance as d, bitfleet.__main__ as m; d.MUCH_WAITING = 1; m.main()"
+    code = "import bitfleet.edge.measure.quick as d, bitfleet.__main__ as m; d.MUCH_WAITING = 1; m.main()"
     monkeypatch.setattr(edge_command, "COMMAND", [sys.executable, "-c", code])
 
 

@@ -15,10 +15,10 @@ import pytest
 from support.commands.edge_support import DEVICE, export, slot_of
 from support.inputs.measure_support import CONDITIONS, document, measured
 
-from bitfleet.edge.agent import backends, retiming
+from bitfleet.edge.agent import backends
 from bitfleet.edge.commands.measuring import keep
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.measure import disturbance
+from bitfleet.edge.measure import quick
 from bitfleet.edge.measure.history import read_history
 from bitfleet.edge.measure.meters.base import ModelledMeter
 from bitfleet.edge.measure.quick import measure_pictures
@@ -45,7 +45,7 @@ def shared_core() -> Iterator[None]:
 @pytest.mark.processes
 @pytest.mark.usefixtures("shared_core")
 def test_a_busy_loop_on_the_same_core_is_noticed() -> None:
-    why = disturbance.present_disturbance()
+    why = quick.present_disturbance()
     assert "waiting for a core" in why
     assert ("pinning to 1 of" in why) is (os.cpu_count() > 1)
 
@@ -62,13 +62,13 @@ def test_threads_that_share_a_core_are_noticed() -> None:
             calls = repeat(lambda: list(pool.map(sha256, [data, data])), 0, 3, threads=2)
     finally:
         os.sched_setaffinity(0, cores)
-    assert disturbance.is_disturbed(replace(calls, wall_ns=calls.cpu_ns).waited)
+    assert quick.is_disturbed(replace(calls, wall_ns=calls.cpu_ns).waited)
 
 
 def test_a_quota_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disturbance, "_quota_cores", lambda: 0.1)
-    assert "because of a CPU quota of 10% of a core" in disturbance.disturbance(0.9)
-    assert disturbance.disturbance(0.05) == ""
+    monkeypatch.setattr(quick, "_quota_cores", lambda: 0.1)
+    assert "because of a CPU quota of 10% of a core" in quick.disturbance(0.9)
+    assert quick.disturbance(0.05) == ""
 
 
 def test_a_disturbed_cost_leaves_out_the_waiting() -> None:
@@ -108,7 +108,7 @@ def test_the_agent_times_its_threads_again_until_it_is_left_alone(tmp_path: Path
     runtime.install(export(), slot_of(export()))
     journal, _ = Journal.open(tmp_path / JOURNAL_FILE)
     monkeypatch.setattr(backends, "usable_cores", lambda: 2)
-    monkeypatch.setattr(retiming, "FIRST_PAUSE_S", 0.0)
+    monkeypatch.setattr(backends, "FIRST_PAUSE_S", 0.0)
     timed = backends.Backends(Config(state_dir=tmp_path, device=DEVICE), journal, runtime, ModelledMeter(), {})
     timed._retiming.cancel()
 

@@ -15,12 +15,11 @@ from bitfleet.edge.commands.measuring import subjects_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.measure.document import Plan
-from bitfleet.edge.measure.foreign import ForeignFile, is_foreign
 from bitfleet.edge.measure.history import entries_of
 from bitfleet.edge.measure.meters.base import ModelledMeter
 from bitfleet.edge.measure.report import summary
 from bitfleet.edge.measure.run import measure
-from bitfleet.edge.measure.subject import MeasureError, ModelFile
+from bitfleet.edge.measure.subject import ForeignFile, MeasureError, ModelFile, is_foreign
 from bitfleet.edge.settings.config import read_config
 from bitfleet.export.card import card
 from bitfleet.export.describe import describe

@@ -10,8 +10,8 @@ from support.inputs.measure_support import IDLE_MW, WORK_MW, BoardMeter
 
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.inference.session import Pictures
-from bitfleet.edge.measure.meters.above_idle import DELAYS, AboveIdle
 from bitfleet.edge.measure.meters.base import Accuracy, Energy, ModelledMeter, Span
+from bitfleet.edge.measure.meters.views import DELAYS, AboveIdle
 from bitfleet.edge.measure.pictures import pictures_for
 from bitfleet.edge.measure.quick import MIN_RUNS, measure_pictures, with_energy
 from bitfleet.edge.system.board import work_mj

@@ -15,13 +15,12 @@ from support.inputs.measure_support import closed_schema, document, measured
 from support.servers.mqtt_client import eventually
 
 from bitfleet.common import terminal
+from bitfleet.edge.measure.assessment import Mark, marks_of, with_reading
 from bitfleet.edge.measure.document import Limits, read_document, write_document
 from bitfleet.edge.measure.history import entries_of
 from bitfleet.edge.measure.ladder import Ladder, ladder_of_listing
-from bitfleet.edge.measure.marks import Mark, marks_of
 from bitfleet.edge.measure.pictures import pictures_for
 from bitfleet.edge.measure.report import summary
-from bitfleet.edge.measure.whole_picture import with_reading
 from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.system.memory import peak_growth_bytes
 from bitfleet.protocol.costs.day import Day, Part

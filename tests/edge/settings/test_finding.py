@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.commands.edge_command import ENVIRONMENT, edge
 
-from bitfleet.edge.commands.settings import settings_of
+from bitfleet.edge.commands.starting import settings_of
 from bitfleet.edge.settings import finding
 from bitfleet.edge.settings.config import default_state_dir
 from bitfleet.edge.settings.finding import find_settings, installed_settings, installed_state

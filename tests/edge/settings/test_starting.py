@@ -10,7 +10,7 @@ from support.servers.mqtt_client import eventually
 
 from bitfleet.common.files.remembered import MEMORY_FILE
 from bitfleet.edge.agent.pictures import NO_FOLDER
-from bitfleet.edge.commands.settings import start_of
+from bitfleet.edge.commands.starting import start_of
 from bitfleet.edge.settings.finding import find_settings
 from bitfleet.edge.storage.files import CAMERA_FOLDER, JOURNAL_FILE
 from bitfleet.edge.storage.journal import read_record

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bitfleet.edge.storage.lifecycle import GATED, MEMBER, MOVES, IllegalMove, Lifecycle, check_move
+from bitfleet.edge.storage.journal import GATED, MEMBER, MOVES, IllegalMove, Lifecycle, check_move
 
 
 def test_every_state_has_its_row_and_a_way_out() -> None:

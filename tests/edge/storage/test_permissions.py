@@ -16,7 +16,7 @@ from bitfleet.edge.inference.backend import InUse
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.measure.history import Entry, read_history, remember
 from bitfleet.edge.settings.config import read_config
-from bitfleet.edge.storage import shared_file
+from bitfleet.edge.storage import permissions
 from bitfleet.edge.storage.permissions import ACCOUNT_FILE, HISTORY_FILE, close_private_files, keep_new_files_private
 from bitfleet.edge.system.account import Account
 from bitfleet.protocol.wire.messages import EnergySource
@@ -69,8 +69,8 @@ def test_users_get_the_model_and_nothing_private_whenever_it_was_written(state: 
 
 
 def test_a_suspended_command_does_not_hold_up_the_agent(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_file, "WRITE_PATIENCE_S", 0.01)
-    monkeypatch.setattr(shared_file, "READ_PATIENCE_S", 0.01)
+    monkeypatch.setattr(permissions, "WRITE_PATIENCE_S", 0.01)
+    monkeypatch.setattr(permissions, "READ_PATIENCE_S", 0.01)
     with Account(state) as account:
         account.add(Use.ANSWERS, 1.0, pictures=1)
     with (state / ACCOUNT_FILE).open("rb") as held:

@@ -9,8 +9,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bitfleet.edge.storage.journal import Evaluation, Journal, JournalError, Record, Task, dump, load
-from bitfleet.edge.storage.lifecycle import MEMBER, IllegalMove, Lifecycle
+from bitfleet.edge.storage.journal import (
+    MEMBER,
+    Evaluation,
+    IllegalMove,
+    Journal,
+    JournalError,
+    Lifecycle,
+    Record,
+    Task,
+    dump,
+    load,
+)
 from bitfleet.protocol.wire.envelope import Stamp
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Offer, Step
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.edge.agent.agent_account import READ_EVERY_S, AgentAccount
+from bitfleet.edge.agent.budgeting import READ_EVERY_S, AgentAccount
 from bitfleet.edge.measure.meters.base import Accuracy, Coverage, ModelledMeter
 from bitfleet.edge.storage.files import PAGE_BYTES
 from bitfleet.edge.storage.permissions import ACCOUNT_FILE
@@ -20,8 +20,7 @@ from bitfleet.edge.system.account import DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVER
 from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.system.budget import limit_of
 from bitfleet.edge.system.credit import Limit
-from bitfleet.edge.system.process_account import ProcessAccount
-from bitfleet.edge.system.processor_time import Timesheet
+from bitfleet.edge.system.processor_time import ProcessAccount, Timesheet
 from bitfleet.protocol.costs.budget import Budget
 from bitfleet.protocol.wire.spending import Use
 

@@ -8,8 +8,7 @@ from support.inputs.measure_support import BoardMeter
 
 from bitfleet.edge.measure.meters.base import ModelledMeter
 from bitfleet.edge.measure.meters.power import idle_power
-from bitfleet.edge.system import cpu_clock
-from bitfleet.edge.system.cpu_clock import LONGEST_HOLD_S, SAMPLING_S, wait_for_idle_clock
+from bitfleet.edge.system.board import LONGEST_HOLD_S, SAMPLING_S, wait_for_idle_clock
 
 LOW_KHZ = 1_500_000
 TOP_KHZ = 2_400_000
@@ -42,8 +41,8 @@ class Board:
 @pytest.fixture
 def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Board:
     board = Board(tmp_path)
-    monkeypatch.setattr(cpu_clock, "CPUFREQ", tmp_path)
-    monkeypatch.setattr(cpu_clock, "processor", lambda: board.name)
+    monkeypatch.setattr("bitfleet.edge.system.board.CPUFREQ", tmp_path)
+    monkeypatch.setattr("bitfleet.edge.system.board.processor", lambda: board.name)
     return board
 
 

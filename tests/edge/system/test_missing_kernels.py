@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from bitfleet.edge.system.kernels import COST, cost_of_missing_kernels
+from bitfleet.edge.system.binaries import COST_WITHOUT_KERNELS, cost_of_missing_kernels
 from bitfleet.protocol.operators.library import BINARY, QUANTIZED
 
 ENGINE = "bitfleet.edge.training.engine._kernels"
@@ -18,7 +18,7 @@ SLOW = "8-bit models take up to twice as long, and fewer bits save no time"
         ([BINARY, QUANTIZED], SLOW),
         ([ENGINE], "training the whole network needs PyTorch"),
         (["bitfleet.datasets._shrink"], "reading a picture takes longer"),
-        ([QUANTIZED, ENGINE], COST),
+        ([QUANTIZED, ENGINE], COST_WITHOUT_KERNELS),
     ],
 )
 def test_the_cost_follows_what_is_missing(missing: list[str], cost: str, monkeypatch: pytest.MonkeyPatch) -> None:

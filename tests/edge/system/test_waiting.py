@@ -25,9 +25,8 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.agent.provisioning import CLOCK_PATIENCE_S, Provisioner
 from bitfleet.edge.connection.membership import MEMBERSHIP_FILE, device_key, load_membership
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.storage.lifecycle import Lifecycle
-from bitfleet.edge.system.first_boot.beacon import show
+from bitfleet.edge.storage.journal import Journal, Lifecycle
+from bitfleet.edge.system.beacon import show
 from bitfleet.edge.system.waiting import FILE
 from bitfleet.protocol.wire.signing import SigningKey
 
@@ -200,7 +199,7 @@ def test_the_console_shows_each_line_and_the_led_blinks_until_the_wait_is_over(t
 def test_a_board_without_an_led_and_a_file_that_is_a_link_cause_no_error(tmp_path: Path) -> None:
     """It runs as under systemd: standalone, with only the standard library."""
     (tmp_path / FILE).symlink_to("/etc/passwd")
-    command = [sys.executable, "-I", "-S", "edge/system/first_boot/beacon.py", tmp_path / FILE]
+    command = [sys.executable, "-I", "-S", "edge/system/beacon.py", tmp_path / FILE]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert ran.stdout == ""
     assert os.path.lexists(tmp_path / FILE)

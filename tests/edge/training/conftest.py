@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 
 from bitfleet.datasets import Dataset
-from bitfleet.edge.training import step_search
+from bitfleet.edge.training import grids
 from bitfleet.edge.training.engine import _kernels
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.networks import resnet18
@@ -30,7 +30,7 @@ def instructions(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture
 def rough_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make calibration try only a twelfth of the steps, for tests that do not need the best ones."""
-    monkeypatch.setattr(step_search, "_FRACTIONS", step_search._FRACTIONS[::12])
+    monkeypatch.setattr(grids, "_FRACTIONS", grids._FRACTIONS[::12])
 
 
 @pytest.fixture(scope="session")

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from bitfleet.edge.training.reference.blas import prefer_openblas
+from bitfleet.edge.training.reference.trainer import prefer_openblas
 
 DEBIAN = "7f00-7f10 r-xp 0 08:02 9 /usr/lib/aarch64-linux-gnu/openblas-pthread/libblas.so.3\n"
 NUMPY = "7f00-7f10 r-xp 0 08:02 9 /opt/site/numpy.libs/libscipy_openblas64_.so\n"

@@ -5,9 +5,9 @@ import pytest
 import torch
 
 from bitfleet.datasets import Dataset
-from bitfleet.edge.training.reference.calibration import StepSearch, best_log_step, best_log_step_and_offset
 from bitfleet.edge.training.reference.network import Network
 from bitfleet.edge.training.reference.quantizers import step_of
+from bitfleet.edge.training.reference.trainer import StepSearch, best_log_step, best_log_step_and_offset
 from bitfleet.protocol.model.architecture import Role
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import MIN_STEP, Precision, activation_range

@@ -10,7 +10,7 @@ import pytest
 
 from bitfleet.aggregator.jobs.job import EXPORTABLE
 from bitfleet.datasets import Dataset
-from bitfleet.edge.training.engine import _kernels, frozen
+from bitfleet.edge.training.engine import _kernels, trainer
 from bitfleet.edge.training.engine.network import Pass
 from bitfleet.edge.training.engine.trainer import train
 from bitfleet.edge.training.hyperparameters import FEW_BITS_RATES
@@ -278,7 +278,7 @@ def test_layers_that_do_not_change_run_once_per_picture(
 
     monkeypatch.setattr(Pass, "forward_until", counted)
     (kept, once), (computed, each_epoch) = trained(tmp_path), trained(tmp_path / "missing")
-    monkeypatch.setattr(frozen, "FREE_FACTOR", shutil.disk_usage(tmp_path).free // 8000)
+    monkeypatch.setattr(trainer, "FREE_FACTOR", shutil.disk_usage(tmp_path).free // 8000)
     partly, sometimes = trained(tmp_path)
     assert 1 == once < sometimes < each_epoch == 3
     assert kept["layer4.1.conv2.weight"].any()

@@ -15,7 +15,7 @@ from bitfleet.edge.training.engine.model import Model, Profile, unpacked
 from bitfleet.edge.training.engine.network import Pass
 from bitfleet.edge.training.engine.workspace import Workspace
 from bitfleet.edge.training.reference.methods import method_for
-from bitfleet.edge.training.reference.model import Model as TorchModel
+from bitfleet.edge.training.reference.network import Model as TorchModel
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import layout, trained_owners
 from bitfleet.protocol.model.architecture import LOG_STEPS, Architecture, Role, Tensors

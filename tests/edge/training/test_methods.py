@@ -7,9 +7,8 @@ import pytest
 import torch
 
 from bitfleet.datasets import Dataset
-from bitfleet.edge.training.reference.methods import method_for
-from bitfleet.edge.training.reference.methods.algorithms import UNIFORM_KURTOSIS, Several, kurtosis
-from bitfleet.edge.training.reference.model import Model
+from bitfleet.edge.training.reference.methods import UNIFORM_KURTOSIS, Several, kurtosis, method_for
+from bitfleet.edge.training.reference.network import Model
 from bitfleet.edge.training.reference.trainer import train
 from bitfleet.edge.training.task import TrainerError, TrainingTask
 from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Norm, Role, Tensors

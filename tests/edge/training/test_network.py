@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from bitfleet.datasets import Dataset
-from bitfleet.edge.training.reference.calibration import StepSearch
-from bitfleet.edge.training.reference.methods.algorithms import affine_weight
+from bitfleet.edge.training.reference.methods import affine_weight
 from bitfleet.edge.training.reference.network import Network, _convolve, _Flat
+from bitfleet.edge.training.reference.trainer import StepSearch
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.protocol.errors import Unsupported
 from bitfleet.protocol.model.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role

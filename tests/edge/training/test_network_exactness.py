@@ -6,12 +6,11 @@ import torch
 
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training.engine import model as engine
-from bitfleet.edge.training.engine.exported import ExportedPass
+from bitfleet.edge.training.engine.network import ExportedPass
 from bitfleet.edge.training.engine.workspace import Workspace
-from bitfleet.edge.training.reference.calibration import StepSearch
 from bitfleet.edge.training.reference.network import Network
 from bitfleet.edge.training.reference.quantizers import step_of
-from bitfleet.edge.training.reference.trainer import MomentPool
+from bitfleet.edge.training.reference.trainer import MomentPool, StepSearch
 from bitfleet.export.passes import integer_numbers
 from bitfleet.export.reference import FloatNetwork, IntegerNetwork
 from bitfleet.protocol.costs.training_memory import layout

@@ -10,7 +10,7 @@ import torch
 
 from bitfleet.datasets import Dataset
 from bitfleet.edge.agent import birth
-from bitfleet.edge.agent.policy.snapshot import Energy
+from bitfleet.edge.agent.policy import Energy
 from bitfleet.edge.commands.doctor import check_trainer
 from bitfleet.edge.commands.findings import Verdict
 from bitfleet.edge.settings.checks import ConfigError

@@ -8,14 +8,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bitfleet.edge.training.reference.methods.algorithms import affine_weight, noisy_weight
-from bitfleet.edge.training.reference.quantizers import (
-    BINARY_CLIP,
-    nested_weight,
-    quantize_weight,
-    standardized,
-    step_of,
-)
+from bitfleet.edge.training.grids import BINARY_CLIP
+from bitfleet.edge.training.reference.methods import affine_weight, noisy_weight
+from bitfleet.edge.training.reference.quantizers import nested_weight, quantize_weight, standardized, step_of
 from bitfleet.protocol.errors import Unsupported
 from bitfleet.protocol.model import precision
 from bitfleet.protocol.model import weights as model_weights

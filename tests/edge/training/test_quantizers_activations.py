@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bitfleet.edge.training.reference.quantizers import (
+    KEPT,
     quantize_activation,
     quantize_sign,
     quantize_with_offset,
     step_of,
 )
-from bitfleet.edge.training.reference.quantizers.twin import KEPT
 from bitfleet.protocol.model.precision import ACTIVATION_BITS, activation_range
 
 QUANTIZED = ACTIVATION_BITS[:-1]

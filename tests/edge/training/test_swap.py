@@ -8,7 +8,7 @@ import pytest
 from bitfleet.common.memory import release_memory
 from bitfleet.edge.system.memory import MEGABYTE, memory
 from bitfleet.edge.training.engine.workspace import pages
-from bitfleet.edge.training.swap import SwapFile, allow_swapping
+from bitfleet.edge.training.memory import SwapFile, allow_swapping
 
 pytestmark = pytest.mark.linux
 

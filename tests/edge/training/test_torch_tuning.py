@@ -14,11 +14,11 @@ from torch.utils._pytree import tree_leaves
 
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training import torch_trainer
-from bitfleet.edge.training.agreement import agreement, check_agreement
-from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.engine.trainer import EngineLearner
 from bitfleet.edge.training.reference import optimizer
 from bitfleet.edge.training.reference.trainer import TorchLearner
 from bitfleet.edge.training.task import TrainerError, TrainingTask, Work
+from bitfleet.edge.training.torch_trainer import agreement, check_agreement
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.method import Method, trained_part

@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 
 from bitfleet.datasets import Dataset
-from bitfleet.edge.training.reference.model import Model
+from bitfleet.edge.training.reference.network import Model
 from bitfleet.edge.training.reference.optimizer import optimizer_for
-from bitfleet.edge.training.reference.trainer import MAX_SHIFT, SMALLEST_CROP, cropped, shifted, train
+from bitfleet.edge.training.reference.trainer import train
+from bitfleet.edge.training.session import MAX_SHIFT, SMALLEST_CROP, cropped, shifted
 from bitfleet.edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask
 from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Role, Tensors
 from bitfleet.protocol.model.initial import initial_tensors

@@ -16,9 +16,9 @@ from support.servers.mqtt_client import eventually
 
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training.engine import trainer as in_engine
+from bitfleet.edge.training.memory import StoredTensors
 from bitfleet.edge.training.process import Trainer, TrainerLimits, TrainingRequest
 from bitfleet.edge.training.reference import trainer as in_torch
-from bitfleet.edge.training.stored_tensors import StoredTensors
 from bitfleet.edge.training.task import (
     Progress,
     Report,

@@ -8,7 +8,7 @@ import numpy.typing as npt
 import pytest
 import torch
 
-from bitfleet.edge.training.reference.calibration import best_log_step
+from bitfleet.edge.training.reference.trainer import best_log_step
 from bitfleet.export.calibration import calibrated, chosen
 from bitfleet.export.calibration.calibrate import Moments, matched, measured
 from bitfleet.export.calibration.steps import SAMPLE, best_step

@@ -27,7 +27,7 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
 import bitfleet
-from bitfleet.edge.measure import disturbance
+from bitfleet.edge.measure import quick
 from bitfleet.edge.system.board import processor
 from bitfleet.export.writer import attach_metadata
 from bitfleet.learning import rung_costs
@@ -279,10 +279,10 @@ def test_timings_are_cached_unless_disturbed_or_a_limit_depends_on_them(home: Pa
     steps = []
     with closing(Aggregator(fleet_settings(home / "timed", home / "small"))) as fleet:
         measure = partial(rung_costs.measured, fleet.context, home / "pictures", 3)
-        monkeypatch.setattr(disturbance, "MUCH_WAITING", -1)
+        monkeypatch.setattr(quick, "MUCH_WAITING", -1)
         assert all(rung.cost.disturbance for rung in measure(lambda _: None, refresh=False).values())
         assert "the times are estimated from processor time" in caplog.text
-        monkeypatch.setattr(disturbance, "MUCH_WAITING", 1)
+        monkeypatch.setattr(quick, "MUCH_WAITING", 1)
         first = measure(lambda _: None, refresh=False)
         assert not any(rung.cost.disturbance for rung in first.values())
         assert measure(steps.append, refresh=False) == first

@@ -19,7 +19,7 @@ from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
-from bitfleet.edge.agent.voting import masked_sums_of
+from bitfleet.edge.agent.tasks import masked_sums_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Header, decode, encode
 from bitfleet.protocol.model.architecture import Architecture, Tensors

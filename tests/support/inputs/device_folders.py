@@ -11,8 +11,8 @@ from pathlib import Path
 
 import urllib3
 
-from bitfleet.edge.agent.updating.slots import Launch, Role, Slots
-from bitfleet.edge.agent.updating.updater import Updater
+from bitfleet.edge.agent.agent_update import Updater
+from bitfleet.edge.agent.slots import Launch, Role, Slots
 from bitfleet.edge.connection.downloads import Downloads
 from bitfleet.protocol.wire.signing import SigningKey
 

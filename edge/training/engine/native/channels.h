@@ -1,7 +1,7 @@
 /* Normalisation and the quantizer of activations, in two passes each way: one for sums, one that applies them.
  *
  * A task is a picture. Sums are returned per picture and channel, from which Python makes BatchNorm or GroupNorm.
- * The trace of a value is that of `edge.training.reference.quantizers.twin`, plus 128.
+ * The trace of a value is that of `edge.training.reference.quantizers`, plus 128.
  */
 
 #ifndef BITFLEET_CHANNELS_H

@@ -21,7 +21,7 @@ from bitfleet.common.files.writing import OWNER_ONLY
 from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import IN_EXCEL, NotText, text_of
 from bitfleet.datasets.sheet import DELIMITERS, numbered_rows
-from bitfleet.edge.system.first_boot.boot_file import NAME, BootFile
+from bitfleet.edge.system.first_boot import NAME, BootFile
 from bitfleet.protocol.errors import LocalProtocolError
 from bitfleet.protocol.wire.topics import check_name
 from bitfleet.provisioning.flash import FlashError

@@ -1,6 +1,6 @@
 """Says what a prepared card has, and what it lacks."""
 
-from bitfleet.edge.system.first_boot.boot_file import NAME, BootFile
+from bitfleet.edge.system.first_boot import NAME, BootFile
 from bitfleet.provisioning.flash.boot_partition import BootPartition
 from bitfleet.provisioning.flash.cloud_init import has_login, has_wifi, read
 

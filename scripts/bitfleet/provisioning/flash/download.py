@@ -15,7 +15,7 @@ from zipfile import ZipFile
 
 from bitfleet.aggregator.members.cards import Order, Pictures, ReleaseKey
 from bitfleet.edge.camera.page.keys import digest_of, new_key
-from bitfleet.edge.system.first_boot.boot_file import NAME, BootFile
+from bitfleet.edge.system.first_boot import NAME, BootFile
 from bitfleet.errors import as_error
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.provisioning.flash import agent_package, camera, installer, pi_os

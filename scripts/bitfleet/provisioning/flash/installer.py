@@ -5,7 +5,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from bitfleet.edge.system.first_boot.takeover import ERROR_FILE
+from bitfleet.edge.system.first_boot import ERROR_FILE
 
 BOARD_FOLDER: Final = "/boot/firmware"
 SCRIPT: Final = "bitfleet-install.sh"

@@ -4,7 +4,7 @@ import base64
 import re
 from pathlib import Path
 
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash import FlashError
 from bitfleet.provisioning.source import archive
 

@@ -152,7 +152,7 @@ join() {
 share() {
     groupadd --force --system bitfleet-users
     [ "${SUDO_USER:-root}" = root ] || usermod --append --groups bitfleet-users "$SUDO_USER"
-    "$PREFIX/bin/python" -I -m bitfleet.edge.system.first_boot.share_state || true # it says why, and the agent still runs
+    "$PREFIX/bin/python" -I -m bitfleet.edge.system.share_state || true # it says why, and the agent still runs
 }
 
 # Writes the unit bitfleet-$1, which runs the agent's command $2.

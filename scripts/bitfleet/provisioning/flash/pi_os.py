@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from bitfleet.common.text_files import NotText, text_of
 from bitfleet.edge.storage.permissions import USERS_GROUP
-from bitfleet.edge.system.first_boot.boot_file import NAME, BootFile
+from bitfleet.edge.system.first_boot import NAME, BootFile
 from bitfleet.provisioning.flash import FlashError, cloud_init, installer, time_zones
 from bitfleet.provisioning.flash.boot_partition import BootPartition
 from bitfleet.provisioning.flash.login import GROUPS, with_login, with_upgraded_logins

@@ -12,7 +12,7 @@ from bitfleet.datasets.archive import UNSTATED_FILE, is_archive, unpacked, unsta
 from bitfleet.datasets.class_folders import files_below
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.storage.temporary import temporary_folder
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash import FlashError
 from bitfleet.provisioning.flash.boot_partition import BootPartition, Inside
 from bitfleet.provisioning.flash.installer import BOARD_FOLDER

@@ -8,7 +8,7 @@ from bitfleet.common.terminal import say
 from bitfleet.edge.settings.config import parse_config
 from bitfleet.edge.system.power.bootloader import SETTING
 from bitfleet.edge.system.power.policy import OFF_W
-from bitfleet.edge.system.power.shortfall import shortfall
+from bitfleet.edge.system.power.supply import shortfall
 from bitfleet.protocol.costs.boards import board_of
 
 

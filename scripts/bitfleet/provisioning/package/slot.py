@@ -45,7 +45,7 @@ MODULES: Final = (
 """What the agent's commands and `bitfleet.device` need beside those packages."""
 ENTRY_POINTS: Final = {
     "edge/cli.py": "bitfleet.__main__",
-    "edge/updating/self_test.py": "bitfleet.edge.agent.updating.self_test",
+    "edge/updating/self_test.py": "bitfleet.edge.agent.self_test",
 }
 """Part of a slot's format: what the launchers and updaters on boards run, and the module whose `main` each calls."""
 TOOLS: Final = ("ziglang", "uv")

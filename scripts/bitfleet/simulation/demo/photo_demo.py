@@ -15,7 +15,7 @@ from bitfleet.aggregator.planner.rungs.savings import credited
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.files.outputs import write_output
 from bitfleet.common.status_line import status_line
-from bitfleet.edge.measure.disturbance import present_disturbance
+from bitfleet.edge.measure.quick import present_disturbance
 from bitfleet.errors import Error
 from bitfleet.model import Model, load
 from bitfleet.protocol.classifier.class_names import same_names

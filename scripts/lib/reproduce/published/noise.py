@@ -15,7 +15,7 @@ import numpy as np
 from bitfleet.datasets import Pictures
 from bitfleet.datasets.dataset import Labels
 from bitfleet.edge.training.engine import trainer
-from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.engine.trainer import EngineLearner
 from bitfleet.edge.training.session import Score
 from bitfleet.edge.training.task import TrainingTask
 from bitfleet.protocol.model.architecture import Role

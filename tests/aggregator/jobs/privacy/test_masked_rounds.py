@@ -15,7 +15,7 @@ from bitfleet.aggregator.jobs.private import Private
 from bitfleet.aggregator.problems import Kind, Problem
 from bitfleet.aggregator.storage.tables import Round, Update
 from bitfleet.aggregator.storage.uploads import MAX_FAILURES
-from bitfleet.edge.agent.voting import masked_vote, objection_to_helpers, vote
+from bitfleet.edge.agent.tasks import masked_vote, objection_to_helpers, vote
 from bitfleet.protocol.codec.payload import decode
 from bitfleet.protocol.model.architecture import Norm
 from bitfleet.protocol.model.precision import parse_several
@@ -56,7 +56,7 @@ class Draws:
 @pytest.fixture(autouse=True)
 def draws(monkeypatch: pytest.MonkeyPatch) -> Draws:
     made = Draws()
-    monkeypatch.setattr("bitfleet.edge.agent.voting.urandom", made)
+    monkeypatch.setattr("bitfleet.edge.agent.tasks.urandom", made)
     return made
 
 

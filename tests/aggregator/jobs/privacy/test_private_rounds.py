@@ -16,7 +16,7 @@ from bitfleet.aggregator.jobs.privacy import accountant
 from bitfleet.aggregator.jobs.private import Private
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.tables import Model, Pause, Round, Task, Update
-from bitfleet.edge.agent.voting import vote
+from bitfleet.edge.agent.tasks import vote
 from bitfleet.protocol.codec.layout import layout_of_head
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.errors import Refusal

@@ -27,7 +27,7 @@ from bitfleet.aggregator.storage.tables import Device, DeviceSums
 from bitfleet.edge.inference.classifier import feature_tasks, flipped_copies
 from bitfleet.edge.inference.classifier.feature_cache import cache_in
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.training.augmentation import flipped
+from bitfleet.edge.training.session import flipped
 from bitfleet.learning import birth_of
 from bitfleet.protocol.classifier import feature_sums, flips
 from bitfleet.protocol.classifier.feature_sums import FeatureSums

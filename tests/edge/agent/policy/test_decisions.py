@@ -4,10 +4,26 @@ from dataclasses import replace
 
 import pytest
 
-from bitfleet.edge.agent.policy.offers import Admission, admit, energy_retry_s, labelled_in
-from bitfleet.edge.agent.policy.payment import Payment, of_model
-from bitfleet.edge.agent.policy.snapshot import Energy, Installed, Ready, Run, Tasks
-from bitfleet.edge.agent.policy.work import LONGEST_PAUSE_S, Course, Demand, Next, Turns, next_work, steer
+from bitfleet.edge.agent.policy import (
+    LONGEST_PAUSE_S,
+    Admission,
+    Course,
+    Demand,
+    Energy,
+    Installed,
+    Next,
+    Payment,
+    Ready,
+    Run,
+    Tasks,
+    Turns,
+    admit,
+    energy_retry_s,
+    labelled_in,
+    next_work,
+    payment_for_model,
+    steer,
+)
 from bitfleet.edge.system.credit import Credit, Limit
 from bitfleet.protocol.costs.budget import Budget
 from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, RoundState
@@ -85,7 +101,7 @@ def test_running_tasks(run: dict, left: Energy, expected: Course) -> None:
 def test_models(rung: str, labelled: int, expected: Payment) -> None:
     costs = [Cost(name, 1, mj, EnergySource.MODELLED) for name, mj in (("W8A8", 9), ("W4A4", 5), ("W2A4", 3))]
     offer = ModelOffer(9, "cnn4", rung, b"", 1, "", held_out=b"classifiers")
-    assert of_model(offer, Installed(7, "W4A4"), costs, labelled) is expected
+    assert payment_for_model(offer, Installed(7, "W4A4"), costs, labelled) is expected
 
 
 def test_a_device_in_debt_is_not_asked_to_train_until_it_could_have_saved_up() -> None:

@@ -5,8 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from bitfleet.edge.agent.policy.memory_turns import FOLLOW_UP_S, Claim, MemoryTurn, Training
-from bitfleet.edge.agent.policy.work import LONGEST_PAUSE_S
+from bitfleet.edge.agent.policy import FOLLOW_UP_S, LONGEST_PAUSE_S, Claim, MemoryTurn, Training
 
 pytestmark = pytest.mark.quick
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from bitfleet.edge.agent.policy.flips import postpones_flips
+from bitfleet.edge.agent.policy import postpones_flips
 from bitfleet.protocol.wire.messages import Offer, StoredSums
 
 SCORE = Offer("task", 5, "cnn4", "W8A8", "fp32", b"", 1, "s", b"", 1000.0, 0, 8, 0.1, 0, backbone=b"layers")

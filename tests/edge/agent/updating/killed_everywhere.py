@@ -18,7 +18,7 @@ from typing import Any
 
 from support.inputs.device_folders import LAUNCHER, RELEASE_KEY, Board, bundle, write_slot
 
-from bitfleet.edge.agent.updating.slots import Role
+from bitfleet.edge.agent.slots import Role
 from bitfleet.protocol.wire.messages import AgentOffer
 from bitfleet.protocol.wire.release import sign_release
 

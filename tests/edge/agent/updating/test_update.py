@@ -18,7 +18,7 @@ from support.fleets.last_release import last_release
 from support.inputs.device_folders import DIES, PYTHON, RELEASE_KEY, Board, bundle, write_slot
 from support.servers.mqtt_client import eventually
 
-from bitfleet.edge.agent.updating.slots import CRASH_LOOP, SILENT
+from bitfleet.edge.agent.slots import CRASH_LOOP, SILENT
 from bitfleet.protocol.wire.messages import AgentOffer, Birth, State, Status
 from bitfleet.protocol.wire.release import sign_release
 from bitfleet.provisioning.package.slot import copy_agent

@@ -9,23 +9,15 @@ import pytest
 from support.commands.edge_support import export, slot_of
 from support.inputs.device_folders import PYTHON, RELEASE_KEY, Board, bundle, write_slot
 
+from bitfleet.edge.agent import self_test
+from bitfleet.edge.agent.agent_update import AgentInfo
 from bitfleet.edge.agent.gates import Rescue
-from bitfleet.edge.agent.updating import self_test
-from bitfleet.edge.agent.updating.slots import (
-    CRASH_LOOP,
-    NO_CONTACT,
-    SILENT,
-    BundleRejected,
-    FailedBundle,
-    Launch,
-    Role,
-)
-from bitfleet.edge.agent.updating.updater import AgentInfo
+from bitfleet.edge.agent.slots import CRASH_LOOP, NO_CONTACT, SILENT, BundleRejected, FailedBundle, Launch, Role
 from bitfleet.edge.commands.doctor import Finding, check_agent
 from bitfleet.edge.commands.findings import Verdict
 from bitfleet.edge.connection.downloads import DownloadError
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.journal import Lifecycle
 from bitfleet.protocol.wire.messages import AgentOffer
 from bitfleet.protocol.wire.release import sign_release
 from bitfleet.protocol.wire.signing import SigningKey

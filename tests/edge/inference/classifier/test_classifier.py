@@ -12,6 +12,7 @@ from torch.nn import functional
 from bitfleet.datasets import Dataset
 from bitfleet.edge.inference.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Extractor, descend, judge, with_one
 from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.training import hyperparameters
 from bitfleet.edge.training.process import Trainer, TrainerLimits, TrainingRequest
 from bitfleet.edge.training.reference import optimizer
 from bitfleet.edge.training.task import TrainerError, TrainingTask, read_result, write_tensors
@@ -70,12 +71,12 @@ def test_a_file_that_does_not_say_how_to_read_it_is_rejected() -> None:
 
 
 def test_the_descent_matches_torch() -> None:
-    assert (optimizer.MOMENTUM, optimizer.WEIGHT_DECAY) == (MOMENTUM, WEIGHT_DECAY)
+    assert (optimizer.MOMENTUM, hyperparameters.WEIGHT_DECAY) == (MOMENTUM, WEIGHT_DECAY)
     x, labels = RNG.normal(size=(50, 7)).astype(np.float32), RNG.integers(0, 3, 50)
     start, ones = RNG.normal(size=(3, 8)).astype(np.float32), with_one(x)
     found = descend(start, ones, labels, 4, 16, 0.1, np.random.default_rng(5))
     weight, bias = (torch.tensor(value, requires_grad=True) for value in (start[:, :-1], start[:, -1]))
-    groups = [optimizer.Group(0.1, optimizer.WEIGHT_DECAY), optimizer.Group(0.1)]
+    groups = [optimizer.Group(0.1, hyperparameters.WEIGHT_DECAY), optimizer.Group(0.1)]
     for group, value in zip(groups, (weight, bias), strict=True):
         group.add(value)
     step = optimizer.Optimizer(groups)

@@ -15,8 +15,7 @@ import pytest
 from bitfleet.edge.connection.membership import MEMBERSHIP_FILE
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import read_config
-from bitfleet.edge.system.first_boot.boot_file import BootFile
-from bitfleet.edge.system.first_boot.takeover import ERROR_FILE, TakeoverError, find, take_over
+from bitfleet.edge.system.first_boot import ERROR_FILE, BootFile, TakeoverError, find_boot_file, take_over
 
 TEXT = 'aggregator = "https://10.0.0.2:8700"\ntoken = "bf1.secret.print"\n'
 
@@ -40,7 +39,7 @@ class Board:
         return path
 
     def start(self) -> str:
-        file = find((self.boot / "firmware", self.boot))
+        file = find_boot_file((self.boot / "firmware", self.boot))
         assert file is not None
         return take_over(file, self.settings)
 

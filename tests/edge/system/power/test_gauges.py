@@ -18,9 +18,9 @@ from bitfleet.aggregator import ports
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import parse_config
 from bitfleet.edge.system.power import gauges
-from bitfleet.edge.system.power.battery import FILE, Battery
 from bitfleet.edge.system.power.gauges import GaugeError, Reading
 from bitfleet.edge.system.power.policy import CAUTIOUS_PERCENT, SURPLUS_PERCENT
+from bitfleet.edge.system.power.supply import BATTERY_FILE, Battery
 
 LOW = {"type": "Battery", "capacity": "5", "status": "Discharging"}
 MOUSE = {"type": "Battery", "scope": "Device", "capacity": "80", "status": "Discharging"}
@@ -163,7 +163,7 @@ def test_a_gauge_that_sticks_is_not_believed_until_it_moves(tmp_path: Path) -> N
 @pytest.mark.processes
 @pytest.mark.parametrize("damage", ["", "[]", '{"percent": "x"}', '{"percent": NaN, "gauge_percent": 1, "at": 1}'])
 def test_a_damaged_record_is_replaced(tmp_path: Path, damage: str) -> None:
-    (tmp_path / FILE).write_text(damage)
+    (tmp_path / BATTERY_FILE).write_text(damage)
     assert Board(tmp_path).wake(70).percent == 70
 
 

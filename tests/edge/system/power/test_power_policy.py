@@ -5,11 +5,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from bitfleet.edge.agent.stay import AFTER_WORK_S, LONGEST_S, PATIENCE_S, QUIET_S, Activity, WakeSession
-from bitfleet.edge.system.power import policy, traffic, wakes
+from bitfleet.edge.agent.power import AFTER_WORK_S, LONGEST_S, PATIENCE_S, QUIET_S, Activity, WakeSession
+from bitfleet.edge.system.power import policy, schedule
 from bitfleet.edge.system.power.policy import Supply
-from bitfleet.edge.system.power.traffic import Allowance, Traffic
-from bitfleet.edge.system.power.wakes import Outcome, Wakes
+from bitfleet.edge.system.power.schedule import Allowance, Outcome, Traffic, Wakes
 from bitfleet.protocol.costs.budget import DAY_S, Budget
 
 pytestmark = pytest.mark.quick
@@ -51,11 +50,11 @@ def synchronizing(outcome: Outcome, clock_step_s: float) -> list[int]:
     found = []
     for number in range(20):
         now = JUNE + number * clock_step_s
-        if wakes.is_due(state, now, 600):
-            state = wakes.synchronized(state, outcome, now, 600, 3600)
+        if schedule.is_due(state, now, 600):
+            state = schedule.synchronized(state, outcome, now, 600, 3600)
             found.append(number)
         else:
-            state = wakes.skipped(state, 600)
+            state = schedule.skipped(state, 600)
     return found
 
 
@@ -93,9 +92,9 @@ def test_a_stay_ends_when_nothing_is_left_to_do(
 
 def test_a_metered_link_gives_up_training_then_staying_connected_then_everything() -> None:
     now = JUNE + 10 * DAY_S
-    used = [traffic.counted(Traffic(), now, mb * 1e6) for mb in (20, 30, 60, 99)]
-    assert [traffic.allowance(each, 100, now) for each in used] == list(Allowance)
-    assert [traffic.pause_s(each, 100, now) for each in used] == [0, 0, DAY_S, 20 * DAY_S]
-    assert traffic.allowance(used[-1], 100, now - 90 * DAY_S) is Allowance.NOTHING
-    assert traffic.allowance(used[-1], 100, now + 20 * DAY_S) is Allowance.TRAINING
-    assert traffic.allowance(used[-1], 0, now) is Allowance.TRAINING
+    used = [schedule.counted(Traffic(), now, mb * 1e6) for mb in (20, 30, 60, 99)]
+    assert [schedule.allowance(each, 100, now) for each in used] == list(Allowance)
+    assert [schedule.pause_s(each, 100, now) for each in used] == [0, 0, DAY_S, 20 * DAY_S]
+    assert schedule.allowance(used[-1], 100, now - 90 * DAY_S) is Allowance.NOTHING
+    assert schedule.allowance(used[-1], 100, now + 20 * DAY_S) is Allowance.TRAINING
+    assert schedule.allowance(used[-1], 0, now) is Allowance.TRAINING

@@ -11,10 +11,8 @@ from bitfleet.edge.commands.doctor import examine
 from bitfleet.edge.commands.findings import Verdict
 from bitfleet.edge.settings.config import Config, parse_config
 from bitfleet.edge.system.budget import write_offered
-from bitfleet.edge.system.power import halt, shortfall
-from bitfleet.edge.system.power.battery import Battery
-from bitfleet.edge.system.power.halt import Halt
-from bitfleet.edge.system.power.shortfall import own_shortfall
+from bitfleet.edge.system.power import supply
+from bitfleet.edge.system.power.supply import Battery, Halt, own_shortfall
 
 BATTERY = "88Wh for 30 days"
 WASTEFUL = Halt(1.4, problem="set the bootloader")
@@ -23,8 +21,8 @@ STAYS_ON = Halt(stays_on=True, problem="set sleep_command")
 
 @pytest.fixture(autouse=True)
 def pi_5(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(halt, "FILE", tmp_path / "run/halt.json")
-    monkeypatch.setattr(shortfall, "processor", lambda: "Raspberry Pi 5 Model B Rev 1.0")
+    monkeypatch.setattr(supply, "HALT_FILE", tmp_path / "run/halt.json")
+    monkeypatch.setattr(supply, "processor", lambda: "Raspberry Pi 5 Model B Rev 1.0")
 
 
 def settings(folder: Path, **values: object) -> Config:
@@ -32,8 +30,8 @@ def settings(folder: Path, **values: object) -> Config:
 
 
 def publish(found: Halt) -> None:
-    halt.FILE.parent.mkdir(exist_ok=True)
-    halt.save(halt.FILE, found)
+    supply.HALT_FILE.parent.mkdir(exist_ok=True)
+    supply.save_halt(supply.HALT_FILE, found)
 
 
 @pytest.mark.parametrize("budget", ["75Wh", 5000, 0, "mains"])
@@ -46,7 +44,7 @@ def test_sleep_helps_only_if_something_switches_the_board_off(tmp_path: Path) ->
     short = own_shortfall(config, has_timer=False)
     assert short.detail.endswith("74.4 Wh a day while idle, so the battery lasts at most 1.2 days")
     assert own_shortfall(config, has_timer=True) is None
-    halt.FILE.parent.mkdir()  # as with the sleeper of an older package
+    supply.HALT_FILE.parent.mkdir()  # as with the sleeper of an older package
     assert own_shortfall(config, has_timer=False) is None
 
 

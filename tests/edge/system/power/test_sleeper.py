@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from bitfleet.edge.settings.config import parse_config
-from bitfleet.edge.system.power import alarm, halt, stored
+from bitfleet.edge.storage import files
+from bitfleet.edge.system.power import sleeper, supply
 from bitfleet.edge.system.power.bootloader import WAKES_SINCE
 from bitfleet.edge.system.power.sleeper import AGENT, AWAKE_S, CAMERA, WAKE_S, Board, Sleep, Sleeper, is_owners_boot
 
@@ -37,7 +38,7 @@ class ScriptedBoard(Board):
         for folder in ("run/bitfleet-edge", "run/bitfleet-sleep", "var/lib/bitfleet-sleep", "state/camera"):
             (root / folder).mkdir(parents=True)
         (root / "state/membership.json").touch()
-        stored.save(root / "var/lib/bitfleet-sleep/sleep.json", Sleep(time.time() - 600, time.time()))
+        files.save_numbers(root / "var/lib/bitfleet-sleep/sleep.json", Sleep(time.time() - 600, time.time()))
 
     def monotonic(self) -> float:
         return self.now_s
@@ -73,8 +74,8 @@ class ScriptedBoard(Board):
         Sleeper(parse_config(usual | {"battery": "none"} | settings), self).run()
 
     @property
-    def published(self) -> halt.Halt:
-        return halt.Halt(**json.loads(self.path(halt.FILE).read_bytes()))
+    def published(self) -> supply.Halt:
+        return supply.Halt(**json.loads(self.path(supply.HALT_FILE).read_bytes()))
 
     def touch(self, path: str) -> Path:
         (file := self.root / path).parent.mkdir(parents=True, exist_ok=True)
@@ -106,8 +107,8 @@ def test_without_an_alarm_the_board_stays_on_and_works(board: ScriptedBoard, com
 
 
 def test_a_clock_that_does_not_keep_its_alarm_is_noticed(board: ScriptedBoard) -> None:
-    with pytest.raises(alarm.AlarmError, match="did not keep"):
-        alarm.set_alarm(600, clock=board.touch("rtc0/wakealarm").parent)
+    with pytest.raises(sleeper.AlarmError, match="did not keep"):
+        sleeper.set_alarm(600, clock=board.touch("rtc0/wakealarm").parent)
 
 
 def test_a_long_update_is_waited_for(board: ScriptedBoard) -> None:
@@ -202,7 +203,7 @@ def pi_5(board: ScriptedBoard, monkeypatch: pytest.MonkeyPatch) -> ScriptedBoard
     monkeypatch.setenv("PATH", str(board.root / "bin"), prepend=os.pathsep)
     board.touch("sys/class/rtc/rtc0/since_epoch").write_text("0")
     board.touch("sys/class/rtc/rtc0/wakealarm")
-    monkeypatch.setattr(alarm, "read_text", lambda file: file.read_text().removeprefix("+"))  # as the kernel does
+    monkeypatch.setattr(sleeper, "read_text", lambda file: file.read_text().removeprefix("+"))  # as the kernel does
     return board
 
 
@@ -238,7 +239,7 @@ def test_otherwise_it_reports_and_plans_with_the_true_power(
     assert pi_5.modes[-1] == "off"
     assert not (pi_5.root / "pending").exists()
     assert why in pi_5.published.problem
-    sleep_s = int((pi_5.path(alarm.CLOCK) / "wakealarm").read_text())
+    sleep_s = int((pi_5.path(sleeper.CLOCK) / "wakealarm").read_text())
     assert sleep_s == pytest.approx(200 / (1.5 - 1.4), rel=0.01)
 
 

@@ -14,7 +14,7 @@ from support.inputs.cards import package
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator.members.cards import Build, Cards, Order, Pictures
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.provisioning.flash import fleet, installer
 from bitfleet.provisioning.flash.agent_package import TARGET

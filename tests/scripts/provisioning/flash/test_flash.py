@@ -18,8 +18,7 @@ from bitfleet.aggregator.storage.tables import Token
 from bitfleet.edge.camera.reasons import CameraError
 from bitfleet.edge.camera.sources import stream
 from bitfleet.edge.settings.config import read_config
-from bitfleet.edge.system.first_boot.boot_file import BootFile
-from bitfleet.edge.system.first_boot.takeover import take_over
+from bitfleet.edge.system.first_boot import BootFile, take_over
 from bitfleet.edge.system.waiting import RUN_FOLDER
 from bitfleet.provisioning.flash import FlashError
 from bitfleet.provisioning.flash.batch import Card, read_cards

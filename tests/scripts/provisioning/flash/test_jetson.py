@@ -155,7 +155,7 @@ def test_whoever_installs_may_use_the_model(root: Path) -> None:
     steps = (
         "bitfleet agent first-boot",
         "--groups bitfleet-users ada",
-        "bitfleet.edge.system.first_boot.share_state",
+        "bitfleet.edge.system.share_state",
         "systemctl restart",
     )
     assert sorted(steps, key=log.index) == list(steps)

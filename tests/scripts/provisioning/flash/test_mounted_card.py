@@ -11,7 +11,7 @@ from support.inputs.cards import PI_OS, card, package
 from support.inputs.photographs import photographs
 
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash import FlashError, pictures
 from bitfleet.provisioning.flash.boot_partition import find
 from bitfleet.provisioning.flash.fleet import Fleet

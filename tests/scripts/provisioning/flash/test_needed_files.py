@@ -10,7 +10,7 @@ import pytest
 from support.inputs.photographs import photographs
 
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash.pictures import packed
 
 Files = Mapping[str, str | bytes | None]

@@ -14,7 +14,7 @@ from support.inputs.cards import PI_OS, package
 from support.servers.programs import needs
 
 from bitfleet.aggregator.storage.tables import Token
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash.login import added_logins
 
 

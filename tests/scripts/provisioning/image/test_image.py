@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.servers.programs import needs
 
-from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash.boot_partition import Inside, find, read_table
 from bitfleet.provisioning.flash.pi_os import give
 from bitfleet.provisioning.image.build import BOOT_BYTES, BOOT_START, HERE, LINUX, MEGABYTE, ROOT_START, finish

@@ -19,7 +19,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 from support.servers.programs import needs
 
-from bitfleet.edge.agent.updating.slots import FailedBundle, Launch, Role, Slots
+from bitfleet.edge.agent.slots import FailedBundle, Launch, Role, Slots
 from bitfleet.edge.training.engine import _kernels
 from bitfleet.protocol.wire.release import check_release
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.edge.agent.updating.updater import read_key
+from bitfleet.edge.agent.agent_update import read_key
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.provisioning.package.__main__ import main
 from bitfleet.provisioning.package.release_key import make_key, read_private, read_public

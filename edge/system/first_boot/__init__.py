@@ -1,1 +1,0 @@
-"""The first boot of a board: apply the settings on its boot partition."""
