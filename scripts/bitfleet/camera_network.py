@@ -2,14 +2,33 @@
 
 import signal
 import sys
+from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 
+from bitfleet.aggregator.models import backbone, versions
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.storage.files import remove
 from bitfleet.errors import Error, as_error
+from bitfleet.export.blas import one_thread
 from bitfleet.export.writer import attach_metadata
-from bitfleet.learning import new_network
+from bitfleet.simulation.local.in_process import Aggregator, fleet_folder, fleet_settings
+
+
+def new_network(network: str | None = None) -> bytes:
+    """Return the file that a new fleet gives its cameras, which only computes features. Raises Error."""
+    with (
+        as_error(),
+        one_thread(),
+        fleet_folder() as folder,
+        closing(Aggregator(fleet_settings(folder, network=network))) as fleet,
+    ):
+        fleet.next_offers()
+        with fleet.context.store.reading() as session:
+            file = backbone.features_file(session, versions.current(session).backbone)
+        if file is None:
+            raise Error("the network could not be quantized")
+        return fleet.blobs.get(file.digest)
 
 
 def main(folder: Path, name: str = "") -> None:

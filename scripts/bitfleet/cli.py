@@ -11,8 +11,7 @@ from typing import Annotated, Any, Final
 import typer
 from typer.main import get_command
 
-from bitfleet.commands.research import set_research_apart
-from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, with_noun
+from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, set_research_apart, with_noun
 from bitfleet.common.entry import fail, importing, replace_unprintable, starting
 from bitfleet.common.installation import is_agent_only
 from bitfleet.common.spelling import PROGRAM, places, spell

@@ -2,33 +2,53 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from math import sqrt
 from pathlib import Path
 from shutil import copytree
 from typing import Any, Final
 
+import numpy as np
 from pydantic import PositiveFloat, PositiveInt
 
-from bitfleet.aggregator.jobs.presets import PRESETS
+from bitfleet.aggregator.jobs.presets import PRESETS, Preset
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.common.number_formats import plural
 from bitfleet.common.terminal import say
+from bitfleet.datasets.dataset import Labels
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.errors import as_error
 from bitfleet.model import OnProgress, StrPath, path_of
 from bitfleet.protocol import networks
-from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.precision import Precision, join
 from bitfleet.protocol.model.rungs import typed_precision
 from bitfleet.results import Results, summary_of
-from bitfleet.simulating import Study
-from bitfleet.simulation import clients, comparison, pretrained_comparison
-from bitfleet.simulation.arguments import Data, checked, checked_seeds, checked_workers, source_of, working_folder
-from bitfleet.simulation.baselines import ALONE, TOGETHER
-from bitfleet.simulation.comparison import System
+from bitfleet.simulating import Study, System
 from bitfleet.simulation.fine_tuning import PIXELS
-from bitfleet.simulation.options import OPTIONS, SIDE, tier_network
-from bitfleet.simulation.partition import gather, load_both
+from bitfleet.simulation.options import (
+    OPTIONS,
+    SIDE,
+    Data,
+    checked,
+    checked_seeds,
+    checked_workers,
+    source_of,
+    tier_network,
+    trainings_of,
+    working_folder,
+)
+from bitfleet.simulation.partition import (
+    class_count,
+    count_clients,
+    gather,
+    is_own_partition,
+    load_both,
+    partition_text,
+    sources_of,
+)
+from bitfleet.simulation.pictures import has_colour, some_sides
 from bitfleet.simulation.samples import write_samples
 from bitfleet.simulation.setup import Setup, SimulationError, Tier
+from bitfleet.simulation.summary import ALONE, DEFAULT, PLAIN, TOGETHER, SystemResult
 
 PUBLISHED: Final = ("fbq", "qrfl", "oqfl", "fedaq", "fedzip")
 LAST: Final = 5
@@ -39,6 +59,10 @@ DIGIT_PIXELS: Final = 32
 """The size of the sample digits. Enlarging them would only take longer."""
 _OF_ONE_SYSTEM: Final = ("preset", "recipe", "rates")
 _OF_ALL_SYSTEMS: Final = ("data", "tier")
+SIDES: Final = (16, 128)
+"""Larger pictures are scaled down: a network from scratch gains nothing by them, and takes far longer."""
+SMALL_STEM: Final = 48
+"""Up to this side, the first layer keeps the resolution, as is usual on CIFAR-10."""
 
 
 @dataclass(frozen=True)
@@ -123,9 +147,9 @@ def compare(
         for number, system in enumerate(systems, 1):
             if progress is True:
                 say(f"system {number} of {len(systems)}: {system.name}", stderr=True)
-            study.simulate(system, baselines=baselines and system.name == comparison.PLAIN)
+            study.simulate(system, baselines=baselines and system.name == PLAIN)
         summary = summary_of(study.runs)
-        warning = comparison.chance_note(summary, gather(plain).test.labels_N)
+        warning = chance_note(summary, gather(plain).test.labels_N)
     setup = asdict(plain) | {"data": Path(plain.data).name, "pretrained": bool(plain.start)}
     clients = [asdict(row) for run in study.runs for row in run.clients]
     document = {"setup": setup, "rows": list(map(asdict, summary)), "clients": clients}
@@ -135,7 +159,7 @@ def compare(
 def _own_systems(own: Mapping[str, Mapping[str, object]]) -> Iterator[System]:
     known = [name for name in (*_OF_ONE_SYSTEM, *OPTIONS) if name not in _OF_ALL_SYSTEMS]
     for name, options in own.items():
-        if name in {*PRESETS, comparison.PLAIN, comparison.DEFAULT, ALONE, TOGETHER}:
+        if name in {*PRESETS, PLAIN, DEFAULT, ALONE, TOGETHER}:
             raise SimulationError(f"system {name!r}: that name is taken by a preset or a baseline")
         if not options or options.keys() - known:
             expected = ", ".join(dict.fromkeys(["recipe", *known]))
@@ -158,12 +182,23 @@ def _is_from_scratch(shared: Mapping[str, Any], *, scratch: bool) -> bool:
     return not is_pretrained
 
 
+def pretrained_systems(presets: Sequence[str], precisions: Sequence[Precision]) -> Iterator[System]:
+    """Yield plain averaging, the defaults and the presets. `precisions` replaces those of presets that quantize."""
+    yield System(PLAIN, {"recipe": "fp32", "downlink": "fp32"})
+    yield System(DEFAULT, {})
+    for name in dict.fromkeys(presets):
+        if not (preset := preset_of(name)).precisions:
+            yield System(name, {"preset": name})
+            continue
+        yield from (System(name, {"preset": name, "precision": each}) for each in trainings_of(preset, precisions))
+
+
 def _pretrained(
     shared: Mapping[str, Any], presets: Sequence[str], precisions: Sequence[Precision], own: Sequence[System]
 ) -> list[System]:
     """Each system fine-tunes once, so that all see the same number of pictures."""
     systems = []
-    for system in (*pretrained_comparison.systems_for(presets, precisions), *own):
+    for system in (*pretrained_systems(presets, precisions), *own):
         options = {**shared, **system.options}
         preset = PRESETS.get(options.get("preset", ""))
         if "evaluate" not in options and not (preset and preset.precisions):
@@ -180,15 +215,15 @@ def _from_scratch(
     if "start" in given:
         raise SimulationError("start sets the network and its size: expected no size, and no options from scratch")
     shared = dict(given)
-    partition = clients.partition_text(shared.get("partition", ""))
+    partition = partition_text(shared.get("partition", ""))
     if "network" not in shared:
         size = checked("size", shared.pop("size", None), SIDE | None)
         if "tier" in shared:
             shared["network"] = tier_network(Tier(shared["tier"]), shared["data"], partition, size or 0)
         else:
             width = checked("width", shared.pop("width", FromScratch.width), PositiveFloat)
-            shared["network"] = comparison.network_for(shared["data"], width, size, partition)
-    systems = [*comparison.systems_for(shared["network"], presets, precisions), *own]
+            shared["network"] = network_for(shared["data"], width, size, partition)
+    systems = [*scratch_systems(shared["network"], presets, precisions), *own]
     systems = [System(system.name, {**shared, **system.options}) for system in systems]
     if "tier" in shared:
         return systems
@@ -196,9 +231,9 @@ def _from_scratch(
 
 
 def _scratch_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
-    partition = clients.partition_text(options.get("partition", ""))
-    if clients.is_own(partition):
-        devices = clients.count_clients(options["data"], partition)
+    partition = partition_text(options.get("partition", ""))
+    if is_own_partition(partition):
+        devices = count_clients(options["data"], partition)
     else:
         train, _ = load_both(options["data"], networks.parse(options["network"]).input_shape, "")
         devices = options.get("devices", max(2, min(10, len(train) // PER_DEVICE)))
@@ -215,6 +250,47 @@ def _scratch_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
         "epochs": FromScratch.epochs,
         "learning_rate": FromScratch.learning_rate,
     }
+
+
+def network_for(data: StrPath, width: float, side: int | None, partition: str = "") -> str:
+    """Return a ResNet18 for the classes of a data set, and for the usual size and colours of its pictures."""
+    sources = sources_of(str(data), partition)
+    side = side or int(np.clip(np.median([each for source in sources for each in some_sides(source)] or SIDES), *SIDES))
+    channels = 3 if any(map(has_colour, sources)) else 1
+    classes = class_count(str(data), partition, (channels, side, side))
+    if classes < 2:
+        raise SimulationError(f"{data}: only one class: expected at least two")
+    stem = "3x3" if side <= SMALL_STEM else "7x7"
+    return networks.parse(f"resnet18:width={width:g},stem={stem},input={channels}x{side}x{side},classes={classes}").spec
+
+
+def preset_of(name: str) -> Preset:
+    if name not in PRESETS:
+        raise SimulationError(f"preset {name!r}: expected some of {', '.join(PRESETS)}")
+    return PRESETS[name]
+
+
+def scratch_systems(network: str, presets: Sequence[str], precisions: Sequence[Precision]) -> Iterator[System]:
+    """Yield plain averaging and the presets. `precisions` replaces those of presets that quantize."""
+    yield System(PLAIN, {"downlink": "fp32"})
+    for name in dict.fromkeys(presets):
+        preset = preset_of(name)
+        wanted = precisions or preset.precisions
+        if not preset.learns_steps:
+            yield System(name, {"preset": name})
+        elif len(preset.precisions) > 1:  # one model for all of them
+            nested = f"{network.removesuffix(',codes=nested')},codes=nested"
+            yield System(name, {"preset": name, "precision": join(wanted), "network": nested})
+        else:
+            yield from (System(name, {"preset": name, "precision": str(each)}) for each in wanted)
+
+
+def chance_note(rows: Sequence[SystemResult], labels_N: Labels) -> str:
+    """Warn if no system beats the most common class of the test pictures by two standard errors. Otherwise empty."""
+    chance = float(np.bincount(labels_N).max() / len(labels_N))
+    if max(row.accuracy for row in rows) > chance + 2 * sqrt(chance * (1 - chance) / len(labels_N)):
+        return ""
+    return f"no system is clearly better than guessing ({chance:.0%}): use more pictures, or more rounds from scratch"
 
 
 def _title(setup: Setup) -> str:

@@ -39,17 +39,37 @@ from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.protocol.classifier.class_names import listed
 from bitfleet.protocol.classifier.metadata import LEARNED_ACCURACY
 from bitfleet.protocol.costs.cost_model import as_range
-from bitfleet.protocol.model.architecture import Shape, levels_of
-from bitfleet.protocol.model.rungs import network_name, parse_rung, precision_of
+from bitfleet.protocol.model.architecture import Architecture, Shape, levels_of
+from bitfleet.protocol.model.rungs import network_name, network_title, parse_rung, precision_of
 from bitfleet.protocol.networks import PRETRAINED
 from bitfleet.protocol.operators.mending import mended
-from bitfleet.selection import Splits, evaluate_split, open_splits
-from bitfleet.to_torch import torch_module
-from bitfleet.training_pictures import count_learned
+from bitfleet.selection import Splits, count_learned, evaluate_split, open_splits
 
 if TYPE_CHECKING:
     from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier
     from bitfleet.torch_module import TorchClassifier
+
+
+def as_torch_module(
+    onnx: bytes, network: Architecture, *, folded: bool = True
+) -> "TorchClassifier | UnfoldedClassifier":
+    if network.is_frozen:
+        raise Error(f"{network_title(network)} has no PyTorch module: expected ResNet18 or MobileNetV2")
+    try:
+        from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier  # noqa: PLC0415
+        from bitfleet.export.read_back import read_back  # noqa: PLC0415 (the extra `edge` has no ONNX)
+        from bitfleet.export.usage import read_class_names  # noqa: PLC0415
+        from bitfleet.torch_module import TorchClassifier  # noqa: PLC0415 (PyTorch is optional)
+    except ModuleNotFoundError as error:
+        raise Error(lacking(error, "to_torch", "export") or str(error)) from error
+    with as_error():
+        exported = read_back(onnx)
+        names = read_class_names(exported.facts) or tuple(map(str, range(network.classes)))
+    weights = exported.weights
+    unused = ("",) * (network.classes - len(names))
+    module_type = TorchClassifier if folded else UnfoldedClassifier
+    return module_type(weights.architecture, weights.precision, weights.tensors, names + unused).eval()
+
 
 StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | bytes | bytearray | Image.Image | npt.NDArray[Any]
@@ -382,17 +402,17 @@ class Model:
         With `folded=False`, normalization and steps are parameters too, and training rounds the weights. That module
         has no layers to hook or replace.
         """
-        return torch_module(self._onnx, self._serving.slot.network, folded=folded)
+        return as_torch_module(self._onnx, self._serving.slot.network, folded=folded)
 
     def report(self, path: StrPath, evaluation: Evaluation | None = None) -> Path:
         """Write one HTML file with the rungs and an evaluation, by default that of `learn`. Return its path."""
         file = path_of(path)
         try:
-            from bitfleet.report.model import render  # noqa: PLC0415 (the extra `edge` has no Jinja)
+            from bitfleet.report.pages import model_report  # noqa: PLC0415 (the extra `edge` has no Jinja)
         except ModuleNotFoundError as error:
             raise Error(lacking(error, "a report", "local-fleet") or str(error)) from error
         with as_error(), open_output(file, HTML) as output:
-            output.write(render(self, evaluation or self.evaluation).encode())
+            output.write(model_report(self, evaluation or self.evaluation).encode())
         return file
 
     def __repr__(self) -> str:

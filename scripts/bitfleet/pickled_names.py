@@ -11,12 +11,13 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Final
 
+_BLOCKS: Final = {"Block", "Row", "Stages"}
+_LAYERS: Final = {"Add", "Quantize", "QuantizeSums", "RootsAndLayout", "ShiftedPReLU"}
 MOVED: Final = {
-    "bitfleet._torch_blocks": ("bitfleet.torch_blocks", {"Block", "Row", "Stages"}),
-    "bitfleet._torch_layers": (
-        "bitfleet.torch_layers",
-        {"Add", "Quantize", "QuantizeSums", "RootsAndLayout", "ShiftedPReLU"},
-    ),
+    "bitfleet._torch_blocks": ("bitfleet.torch_module", _BLOCKS),
+    "bitfleet.torch_blocks": ("bitfleet.torch_module", _BLOCKS),
+    "bitfleet._torch_layers": ("bitfleet.torch_module", _LAYERS),
+    "bitfleet.torch_layers": ("bitfleet.torch_module", _LAYERS),
     "bitfleet._torch_module": ("bitfleet.torch_module", {"TorchClassifier", "_Row", "_fold_earlier_state"}),
     "edge.training.reference._module": ("bitfleet.edge.training.reference.module", {"TorchClassifier"}),
     "protocol.classifier._linear": ("bitfleet.protocol.classifier.linear", {"Counts"}),

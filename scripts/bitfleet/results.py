@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple
 from html import escape
 from pathlib import Path
+from statistics import fmean
 from typing import Final
 
 from rich.console import Console, RenderableType
@@ -17,10 +18,10 @@ from bitfleet.aggregator.api.round_results import COLUMNS, RoundResult, rounds_a
 from bitfleet.common.files.formats import CHART, check_ending
 from bitfleet.common.files.outputs import write_output
 from bitfleet.common.number_formats import plural
+from bitfleet.common.terminal import Table
 from bitfleet.errors import Error, as_error
 from bitfleet.model import Model, StrPath, path_of
 from bitfleet.protocol.text import printable
-from bitfleet.simulation import comparison
 from bitfleet.simulation.runs import Run
 from bitfleet.simulation.setup import Outcome
 from bitfleet.simulation.summary import ClientResult, SystemResult, mean_of
@@ -30,6 +31,22 @@ __all__ = ["ClientResult", "Results", "RoundResult", "SystemResult"]
 UNITS: Final = (
     "bits are per parameter and update; traffic is all updates, feature sums and base models, without model files",
     "energy is modelled, for a cellular radio and a hypothetical 45 nm chip",
+)
+SHOWN_CLIENTS: Final = 12
+"""A table has no room for more columns."""
+SUMMARY_COLUMNS: Final = (
+    "system",
+    "runs",
+    "before",
+    "accuracy",
+    "95 % interval",
+    "range",
+    "bits up",
+    "MB up",
+    "MB down",
+    "radio J",
+    "model kB",
+    "µJ a picture",
 )
 
 
@@ -107,8 +124,8 @@ class Results:
 
     def _tables(self) -> list[list[list[str]]]:
         """Return the cells of each table, beginning with its header."""
-        summary = [list(comparison.COLUMNS), *map(comparison.cells_of, self.summary)]
-        return [cells for cells in (summary, comparison.client_cells(self.clients)) if cells]
+        summary = [list(SUMMARY_COLUMNS), *map(_summary_cells, self.summary)]
+        return [cells for cells in (summary, _client_cells(self.clients)) if cells]
 
     def _footnotes(self) -> list[str]:
         first = self._runs[0]
@@ -119,7 +136,7 @@ class Results:
 
     def __rich_console__(self, *_: object) -> Iterator[RenderableType]:
         for header, *rows in self._tables():
-            yield comparison.table(header, rows)
+            yield _table(header, rows)
             yield ""
         yield from map(Text, self._footnotes())
 
@@ -127,7 +144,7 @@ class Results:
         text = io.StringIO()
         console = Console(file=text, width=160, force_jupyter=False, force_terminal=False)
         for header, *rows in self._tables():
-            console.print(comparison.table(header, rows), "")
+            console.print(_table(header, rows), "")
         return text.getvalue() + "\n".join(self._footnotes())
 
     def __repr__(self) -> str:
@@ -153,6 +170,53 @@ def summary_of(runs: Sequence[Run]) -> list[SystemResult]:
             by_system[row.system, row.precision].append(row)
             test_pictures[row.system] = run.test_pictures
     return [mean_of(seeds, test_pictures[system]) for (system, _), seeds in by_system.items()]
+
+
+def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
+    shown = Table(*columns)
+    for row in rows:
+        shown.add_row(*row)
+    return shown
+
+
+def _summary_cells(row: SystemResult) -> list[str]:
+    low, high = row.accuracy_range
+    return [
+        row.system,
+        row.precision,
+        _percent(row.accuracy_before),
+        _percent(row.accuracy),
+        "–".join(f"{100 * bound:.1f}" for bound in row.accuracy_interval),
+        f"{100 * low:.1f}–{100 * high:.1f}" if low < high else "",
+        f"{row.bits_up:.2f}",
+        *(f"{count / 1e6:,.1f}" for count in (row.up_bytes, row.down_bytes)),
+        f"{row.radio_j:,.1f}",
+        f"{row.model_bytes / 1e3:,.0f}",
+        f"{1e3 * row.inference_mj:,.1f}",
+    ]
+
+
+def _client_cells(rows: Sequence[ClientResult]) -> list[list[str]]:
+    """Return a header, and each system's accuracy by client, as means over the seeds.
+
+    It is empty unless a few clients have their own test pictures.
+    """
+    names = list(dict.fromkeys(row.client for row in rows))
+    if len(names) > SHOWN_CLIENTS or not any(row.test_pictures for row in rows):
+        return []
+    systems = defaultdict[tuple[str, str], dict[str, list[float]]](dict)
+    for row in rows:
+        for system, accuracy in ((row.system, row.accuracy), (f"{row.system}, own classifier", row.own_accuracy)):
+            if accuracy is not None:
+                systems[system, row.precision].setdefault(row.client, []).append(accuracy)
+    cells = [["accuracy by client", "runs", *names]]
+    for titles, clients in systems.items():
+        cells.append([*titles, *(_percent(fmean(clients[name]) if name in clients else None) for name in names)])
+    return cells
+
+
+def _percent(share: float | None) -> str:
+    return "" if share is None else f"{100 * share:.1f} %"
 
 
 def _cell(value: object) -> str:

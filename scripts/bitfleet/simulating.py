@@ -1,7 +1,7 @@
 """Simulate one system, with any settings and several seeds."""
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -13,18 +13,23 @@ from bitfleet.errors import as_error
 from bitfleet.methods import BitPolicy, Codec, MergeRule
 from bitfleet.model import OnProgress, StrPath
 from bitfleet.results import Results
-from bitfleet.simulation.arguments import Data, checked, checked_seeds, checked_workers, source_of, working_folder
-from bitfleet.simulation.baselines import runs_of, setups_to_run
 from bitfleet.simulation.checkpoint import CheckpointFolder
-from bitfleet.simulation.clients import FOLDERS, hint_at_clients
-from bitfleet.simulation.comparison import System, name_of
-from bitfleet.simulation.inputs import with_inputs
-from bitfleet.simulation.method_copies import require_copies
-from bitfleet.simulation.options import checked_option, completed, setups_of
-from bitfleet.simulation.own_methods import KINDS, OwnMethods
-from bitfleet.simulation.partition import gather
+from bitfleet.simulation.options import (
+    Data,
+    checked,
+    checked_option,
+    checked_seeds,
+    checked_workers,
+    completed_options,
+    setups_of,
+    source_of,
+    with_inputs,
+    working_folder,
+)
+from bitfleet.simulation.own_methods import KINDS, OwnMethods, require_copies
+from bitfleet.simulation.partition import FOLDERS, gather, hint_at_clients
 from bitfleet.simulation.runner import forget, run
-from bitfleet.simulation.runs import Run, run_of_outcome
+from bitfleet.simulation.runs import Run, baseline_runs, baseline_setups, run_of_outcome
 from bitfleet.simulation.setup import TIERS, Outcome, Setup, SimulationError, Tier
 
 log = logging.getLogger("bitfleet")
@@ -85,6 +90,19 @@ def simulate(
     return Results(title, study.runs, document, outcomes=outcomes, notes=study.notes)
 
 
+@dataclass(frozen=True)
+class System:
+    """A name, and options of `simulate`."""
+
+    name: str
+    options: Mapping[str, Any]
+
+
+def name_of(settings: Iterable[str]) -> str:
+    """Name a system after the settings that make it differ."""
+    return " ".join(each.removeprefix("plugin:") for each in settings if each)
+
+
 @dataclass
 class Study:
     """Simulates systems one after the other, and collects their runs and notes."""
@@ -107,7 +125,7 @@ class Study:
     def simulate(self, system: System, *, baselines: bool = False) -> list[Outcome]:
         """Run a system with each seed. One without a name is named after its settings."""
         with self._planned(system) as (name, setups, methods):
-            extra = [each for setup in setups for each in setups_to_run(setup)] if baselines else []
+            extra = [each for setup in setups for each in baseline_setups(setup)] if baselines else []
             everything = [*setups, *extra]
             if self.fresh:
                 forget(everything, self.folder)
@@ -118,7 +136,7 @@ class Study:
         self._note_absent_devices(name, runs, setups[0].devices)
         self.runs += runs
         for setup in setups if baselines else ():
-            self.runs += runs_of(setup, outcomes, self.folder)
+            self.runs += baseline_runs(setup, outcomes, self.folder)
         return finished[: len(setups)]
 
     def note(self, message: str) -> None:
@@ -138,7 +156,7 @@ class Study:
             given = {name: checked_option(name, value) for name, value in options.items()}
             if "data" in given and given.get("partition") != FOLDERS and (hint := hint_at_clients(given["data"])):
                 self.note(hint)
-            values = completed(tier, preset, given | named)
+            values = completed_options(tier, preset, given | named)
             values["own_methods"] = methods.fingerprint(*named.values())
             setups = setups_of(TIERS[tier], self.seeds, values)
             if len(setups) > 1:

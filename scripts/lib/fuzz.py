@@ -25,7 +25,7 @@ from fuzzing.targets import TARGETS
 from rich.console import Console
 from rich.table import Table
 
-from bitfleet.provisioning.package.extension import in_checkout
+from bitfleet.provisioning.source import in_checkout
 
 CHILD: Final = Path(__file__).parent / "fuzzing" / "child.py"
 ROOT: Final = Path(__file__).parent.parent.parent

@@ -30,7 +30,7 @@ from support.servers.programs import needs
 
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.provisioning.package import slot
-from bitfleet.provisioning.package.extension import modules
+from bitfleet.provisioning.package.slot import extension_modules
 from bitfleet.provisioning.source import ROOT
 
 pytestmark = [
@@ -103,7 +103,7 @@ def test_images_are_small_and_have_kernels_but_no_compiler(aggregator: Image, ag
     for kind, image in (("aggregator", aggregator), ("aggregator", newer), ("agent", agent)):
         assert image.size_bytes <= LIMITS_MB[kind] * 1e6
         site = next(image.root.glob("usr/local/lib/python3*/dist-packages"))
-        kernels = [name for name in modules() if kind == "aggregator" or name.startswith(slot.PACKAGES)]
+        kernels = [name for name in extension_modules() if kind == "aggregator" or name.startswith(slot.PACKAGES)]
         assert [name for name in kernels if not (site / f"{name.replace('.', '/')}.abi3.so").exists()] == []
         assert [*image.root.glob("usr/bin/*gcc*"), *site.glob("torch*"), *site.glob("av"), *site.rglob("tests")] == []
         assert (image.config["User"], image.config["Volumes"]) == ("1000:1000", {"/state": {}})

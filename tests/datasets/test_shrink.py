@@ -16,7 +16,7 @@ from bitfleet.datasets import fast_fit
 from bitfleet.datasets.fast_fit import fit_fast, fit_pixels_fast
 from bitfleet.datasets.fit import Colours
 from bitfleet.protocol.model.architecture import InputShape
-from bitfleet.provisioning.package.extension import SUPPORT, flags, sources
+from bitfleet.provisioning.package.slot import SUPPORT, extension_flags, extension_sources
 
 MODULE = "bitfleet.datasets._shrink"
 kernel = pytest.importorskip(MODULE, reason="no C compiler was there at installation")
@@ -172,8 +172,13 @@ def test_other_builds_give_the_plain_pixels(
         for pixels, shape in cases(view):
             assert np.array_equal(fit_pixels_fast(pixels, shape), plainly(fit_pixels_fast, pixels, shape))
     without_python = ["-ffunction-sections", "-fdata-sections", "-Wl,--gc-sections", f"-I{SUPPORT}"]
-    command = [needs(compiler), *flags(MODULE), *options, *without_python, "-Wall", "-Wextra", "-Werror"]
-    files = [f"-I{sources(MODULE)[0].parent}", Path(__file__).with_name("check_shrink.c"), "-o", tmp_path / "check"]
+    command = [needs(compiler), *extension_flags(MODULE), *options, *without_python, "-Wall", "-Wextra", "-Werror"]
+    files = [
+        f"-I{extension_sources(MODULE)[0].parent}",
+        Path(__file__).with_name("check_shrink.c"),
+        "-o",
+        tmp_path / "check",
+    ]
     subprocess.run([*command, *files, "-lm"], check=True)
     program = [*map(needs, emulator[:1]), *emulator[1:], tmp_path / "check"]
     results = subprocess.check_output(program, input=b"".join(encoded_case(*call) for call in calls))

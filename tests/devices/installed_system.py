@@ -16,7 +16,7 @@ import trees
 from release.images import NATIVE
 from support.servers.programs import needs
 
-from bitfleet.provisioning.image.debian_archive import RELEASE, mirror
+from bitfleet.provisioning.image.build import RELEASE, own_mirror
 from bitfleet.provisioning.package import debian, slot
 
 PACKAGES: Final = "python3,python3-numpy,python3-pil,libstdc++6,systemd,sudo,passwd,login"
@@ -36,7 +36,7 @@ class InstalledSystem:
         self._folder = folder
         self._services: dict[str, subprocess.Popen[bytes]] = {}
         options = ["--quiet", "--variant=essential", f"--include={PACKAGES}", "--dpkgopt=force-unsafe-io"]
-        subprocess.run([needs("mmdebstrap"), *options, RELEASE, self.root, mirror()], check=True)
+        subprocess.run([needs("mmdebstrap"), *options, RELEASE, self.root, own_mirror()], check=True)
         slot.build(folder / "slot", NATIVE)
         shutil.move(debian.build(folder / "slot", NATIVE, folder), self.path(PACKAGE))
         self.boot.mkdir()

@@ -8,7 +8,7 @@ from board import Board
 from support.servers.programs import needs
 
 from bitfleet.aggregator import ports
-from bitfleet.provisioning.image.debian_archive import RELEASE, mirror
+from bitfleet.provisioning.image.build import RELEASE, own_mirror
 
 SYSTEM = Path("~/.cache/bitfleet/tested-pc.img").expanduser()
 """A Debian without bitfleet. Built if it is missing."""
@@ -45,7 +45,9 @@ def build_system() -> None:
     SYSTEM.parent.mkdir(parents=True, exist_ok=True)
     tree, partial = SYSTEM.with_suffix(".tree"), SYSTEM.with_suffix(".partial")
     shutil.rmtree(tree, ignore_errors=True)
-    subprocess.run(["mmdebstrap", "-q", "--variant=apt", f"--include={PACKAGES}", RELEASE, tree, mirror()], check=True)
+    subprocess.run(
+        ["mmdebstrap", "-q", "--variant=apt", f"--include={PACKAGES}", RELEASE, tree, own_mirror()], check=True
+    )
     for name in ("vmlinuz", "initrd"):
         shutil.copy(next((tree / "boot").glob(f"{name}*")), SYSTEM.with_suffix(f".{name}"))
     subprocess.run(["mke2fs", "-qF", "-t", "ext4", "-d", tree, partial, "1G"], check=True)

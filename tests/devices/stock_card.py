@@ -17,8 +17,7 @@ from board import MEMORY_MB, Board
 
 from bitfleet.aggregator import ports
 from bitfleet.provisioning.flash.pi_os import MEMORY_LIMITS
-from bitfleet.provisioning.image.build import ROOT_START, finish
-from bitfleet.provisioning.image.debian_archive import RELEASE, mirror
+from bitfleet.provisioning.image.build import RELEASE, ROOT_START, finish, own_mirror
 
 PACKAGES: Final = (
     "systemd-sysv,udev,dbus,kmod,iproute2,linux-image-cloud-arm64,python3,libstdc++6,ca-certificates,tzdata,"
@@ -100,7 +99,7 @@ def build_system() -> None:
     options = ["--variant=apt", "--architectures=arm64", "--skip=check/qemu", f"--include={PACKAGES}"]
     # This kernel finds an NVMe disk without an initrd, which takes minutes to make under emulation.
     environment = os.environ | {"INITRD": "No", "QEMU_CPU": "cortex-a72"}
-    subprocess.run(["mmdebstrap", *options, RELEASE, partial, mirror()], env=environment, check=True)
+    subprocess.run(["mmdebstrap", *options, RELEASE, partial, own_mirror()], env=environment, check=True)
     partial.rename(SYSTEM)
 
 

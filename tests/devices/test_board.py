@@ -23,8 +23,7 @@ from support.servers.programs import needs
 from bitfleet.edge.agent.slots import SILENT
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.wire.release import sign_release
-from bitfleet.provisioning.flash.pi_os import give
-from bitfleet.provisioning.flash.wifi import FILE, WiFi
+from bitfleet.provisioning.flash.pi_os import WIFI_FILE, WiFi, write_identity
 from bitfleet.provisioning.image.build import ROOT_START
 from bitfleet.provisioning.source import ROOT
 
@@ -76,7 +75,7 @@ def introduce(board: Board, aggregator: RemoteAggregator, name: str) -> None:
     put(board, pictures(board.folder / "pictures.npz"), "/srv/pictures.npz")
     token = aggregator.post("/tokens", {"uses": 1})["token"]
     url = f"https://{HOST}:{aggregator.port}"
-    give(board.boot, BootFile(url, token, name, {"data": "/srv/pictures.npz"}), WIFI)
+    write_identity(board.boot, BootFile(url, token, name, {"data": "/srv/pictures.npz"}), WIFI)
 
 
 def put(board: Board, file: Path, place: str) -> None:
@@ -135,7 +134,7 @@ def test_a_power_cut_in_a_round_loses_nothing_and_counts_nothing_twice(
 def test_it_joins_the_wifi_that_its_card_names(board: Board, aggregator: RemoteAggregator):
     """Uses the kernel's simulated radios: one for the board, and one for an access point that knows the password."""
     board.until(lambda: online(aggregator), "online", 1200)
-    assert FILE not in board.boot.names()
+    assert WIFI_FILE not in board.boot.names()
     board.run("modprobe mac80211_hwsim radios=2; udevadm settle")
     board.run(f"echo '{ACCESS_POINT}' >/run/point.conf; wpa_supplicant -B -i wlan1 -c /run/point.conf")
     board.until(lambda: board.run("cat /sys/class/net/wlan0/carrier") == "1", "the Wi-Fi", 120)

@@ -17,9 +17,9 @@ from board import HOST
 from pc import Pc, new_pc
 from support.commands.flash_command import flash
 
-from bitfleet.provisioning.image.debian_archive import mirror
+from bitfleet.provisioning.image.build import own_mirror
 from bitfleet.provisioning.package import debian, slot
-from bitfleet.provisioning.package.wheels import TARGETS
+from bitfleet.provisioning.package.libraries import TARGETS
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(3600)]
 
@@ -63,7 +63,7 @@ def test_the_printed_link_shows_a_usb_camera_that_is_plugged_in_later(pc: Pc, tm
 
     state = "systemctl show --value -p SubState bitfleet-pyav"
     pc.until(lambda: pc.run(state) == "auto-restart", "the failure without internet", 600)
-    name = str(urlsplit(mirror()).hostname)
+    name = str(urlsplit(own_mirror()).hostname)
     address = HOST if (found := socket.gethostbyname(name)).startswith("127.") else found
     pc.run(f"ip route add default via {HOST}; echo {address} {name} >>/etc/hosts")
     pc.until(lambda: pc.run(state) == "dead", "the installation of PyAV", 2400)

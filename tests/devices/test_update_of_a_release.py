@@ -19,7 +19,7 @@ from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.wire.release import sign_release
 from bitfleet.provisioning import source
 from bitfleet.provisioning.package import slot
-from bitfleet.provisioning.package.wheels import TARGETS
+from bitfleet.provisioning.package.libraries import TARGETS
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(3600)]
 SLOTS = "/var/lib/bitfleet-edge/agent"

@@ -22,7 +22,7 @@ from bitfleet.edge.storage.journal import Journal, Record
 from bitfleet.edge.training.task import read_result
 from bitfleet.protocol.wire.messages import REASON, Fault, Offer
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of
-from bitfleet.simulation.local.stand_in import key_of
+from bitfleet.simulation.local.in_process import key_of
 
 BY_COMMAND = "by-command"
 """The owner has run `bitfleet agent withdraw`."""

@@ -43,7 +43,7 @@ from bitfleet.protocol.wire.messages import (
 )
 from bitfleet.protocol.wire.spending import Use
 from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, VALIDATION_ACCURACY, TaskKind, is_background, kind_of
-from bitfleet.simulation.local.stand_in import BIRTH, StandIn, manifest_of
+from bitfleet.simulation.local.in_process import BIRTH, StandIn, manifest_of
 
 if TYPE_CHECKING:
     from histories.world import World

@@ -21,7 +21,7 @@ from support.servers.programs import needs
 from bitfleet.export.source_version import INSTALLED
 from bitfleet.provisioning import source
 from bitfleet.provisioning.flash.boot_partition import find
-from bitfleet.provisioning.package.extension import modules
+from bitfleet.provisioning.package.slot import extension_modules
 from bitfleet.simulation.local.photo_fleet import link
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -63,7 +63,7 @@ class User:
     def makes_a_model(self, measured_rows: str) -> None:
         assert self.types("python -c 'import torch'", code=1)
         assert f"{self.folder}/venv" in self.types("python -c 'import bitfleet; print(bitfleet.__file__)'")
-        self.types(f"python -c 'import {', '.join(modules())}'")
+        self.types(f"python -c 'import {', '.join(extension_modules())}'")
         assert self.types(f"python -c '{TOP_LEVEL_NAMES}'").split() == ["bitfleet"]
         assert [path.name for path in self.folder.glob("venv/bin/bitfleet*")] == ["bitfleet"]
         assert "chosen" in self.types("bitfleet learn pictures")

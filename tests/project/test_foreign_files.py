@@ -30,9 +30,8 @@ from bitfleet.export.passes import to_onnx
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.provisioning.flash import FlashError
-from bitfleet.provisioning.flash.pi_os import network_config
-from bitfleet.provisioning.flash.wifi import WiFi
-from bitfleet.simulation.demo import launch
+from bitfleet.provisioning.flash.pi_os import WiFi, network_config
+from bitfleet.simulation.demo import scratch_demo
 
 EXAMPLES = settings(max_examples=6, derandomize=True, database=None, phases=[Phase.explicit, Phase.generate])
 W8A8 = Precision(8, 8)
@@ -121,7 +120,7 @@ def test_names_of_pictures_and_classes_are_text(
 
 
 def test_the_demo_says_what_a_folder_is_called(capsys: pytest.CaptureFixture[str]) -> None:
-    launch.say("pictures: :bomb:/[red]\x1b[2J")
+    scratch_demo.say("pictures: :bomb:/[red]\x1b[2J")
     assert capsys.readouterr().out == "[demo] pictures: :bomb:/[red]\\x1b[2J\n"
 
 

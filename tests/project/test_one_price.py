@@ -38,7 +38,7 @@ from bitfleet.protocol.wire.ladder import LadderListing, TimingFile
 from bitfleet.protocol.wire.messages import FrameCost
 from bitfleet.protocol.wire.schema import from_map, to_map
 from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH
 
 RESNET = networks.parse(NETWORK)
 LADDER = tuple(map(parse_rung, RUNGS))

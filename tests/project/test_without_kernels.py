@@ -13,7 +13,7 @@ from bitfleet.aggregator import health
 from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts
 from bitfleet.edge.system.binaries import COST_WITHOUT_KERNELS, cost_of_missing_kernels
 from bitfleet.protocol.wire.messages import Fault
-from bitfleet.provisioning.package import extension
+from bitfleet.provisioning.package import slot
 from bitfleet.provisioning.package.slot import copy_agent
 
 MACH_O = bytes.fromhex("cffaedfe")
@@ -43,7 +43,7 @@ def test_a_single_extension_that_was_not_built_is_reported(monkeypatch: pytest.M
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("module", extension.modules())
+@pytest.mark.parametrize("module", slot.extension_modules())
 @pytest.mark.slow
 def test_the_kernels_compile_for_apple_silicon(module: str, tmp_path: Path):
     """Neither optimized nor linked, which takes minutes. This machine's Python headers stand in for a Mac's."""
@@ -51,10 +51,10 @@ def test_the_kernels_compile_for_apple_silicon(module: str, tmp_path: Path):
     shutil.copytree(headers, tmp_path / "python")
     for own in headers.parent.glob(f"{sysconfig.get_config_var('MULTIARCH')}/{headers.name}/pyconfig.h"):
         shutil.copy(own, tmp_path / "python")  # Debian's usual one only picks this by architecture
-    compiler = [sys.executable, "-m", "ziglang", "cc", "-target", "aarch64-macos", *extension.flags(module), "-O0"]
-    options = ["-c", "-Werror=implicit-function-declaration", f"-I{extension.NATIVE}", "-Ipython", "-o", "file.o"]
+    compiler = [sys.executable, "-m", "ziglang", "cc", "-target", "aarch64-macos", *slot.extension_flags(module), "-O0"]
+    options = ["-c", "-Werror=implicit-function-declaration", f"-I{slot.NATIVE}", "-Ipython", "-o", "file.o"]
     environment = os.environ | {"ZIG_GLOBAL_CACHE_DIR": str(tmp_path), "ZIG_LOCAL_CACHE_DIR": str(tmp_path)}
-    for source in extension.sources(module):
+    for source in slot.extension_sources(module):
         subprocess.run([*compiler, *options, source], cwd=tmp_path, env=environment, check=True)
         assert (tmp_path / "file.o").read_bytes().startswith(MACH_O)
 

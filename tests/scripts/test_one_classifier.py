@@ -16,10 +16,9 @@ from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.learning import birth_of
-from bitfleet.learning.fleets import fleet_settings
 from bitfleet.protocol.classifier.class_names import split_question
 from bitfleet.protocol.classifier.linear import Counts, count_results
-from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.in_process import Aggregator, fleet_settings
 from bitfleet.simulation.local.lone_device import LoneDevice
 
 pytestmark = pytest.mark.scenario

@@ -10,7 +10,7 @@ from release import app, documents
 from support.servers.programs import needs
 
 from bitfleet.protocol.wire.signing import SigningKey
-from bitfleet.provisioning.package.wheels import PackageError
+from bitfleet.provisioning.package.libraries import PackageError
 
 CHANGELOG = (
     "# Changelog\n\n## 0.3.0, not released yet\n\nNext.\n\n## 0.2.0, 7 January 2027\n\n### Models\n\n- Faster.\n"

@@ -22,10 +22,10 @@ from bitfleet.export.calibration.calibrate import stepped
 from bitfleet.export.read_back import read_back
 from bitfleet.export.weights import Weights
 from bitfleet.export.writer import LOGITS
+from bitfleet.model import as_torch_module
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32, Precision
-from bitfleet.to_torch import torch_module
 
 RESNET = "resnet18-layout:width=0.0625,stem=7x7,input=3x32x32,classes=3,zero=114"
 MOBILENET = "mobilenetv2-layout:width=0.25,input=3x32x32,classes=3,zero=114,crop=90"
@@ -297,4 +297,4 @@ def test_a_missing_pytorch_is_named_with_its_extra(model, monkeypatch):
 
 def test_a_frozen_network_has_no_module():
     with pytest.raises(bitfleet.Error, match="DINOv2 has no PyTorch module"):
-        torch_module(b"", networks.parse(networks.PRETRAINED["dinov2"].imported))
+        as_torch_module(b"", networks.parse(networks.PRETRAINED["dinov2"].imported))

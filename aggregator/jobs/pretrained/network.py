@@ -396,3 +396,13 @@ def _pictures(config: Mapping[str, Any]) -> tuple[Shape, int, Preprocessing]:
     mean, deviation = (",".join(map(str, config[key])) for key in ("mean", "std"))
     crop = 0 if config.get("crop_mode") == "squash" else round(100 * config["crop_pct"])
     return tuple(map(int, config["input_size"])), crop, Preprocessing.parse(f"{mean}/{deviation}")
+
+
+def resized_network(folder: Path, pixels: int) -> Path:
+    """Make a folder with the default network, for smaller pictures."""
+    config: Mapping[str, object] = {**DEFAULT_CONFIG, "input_size": (3, pixels, pixels)}
+    folder.mkdir()
+    (folder / CONFIG).write_text(json.dumps(config))
+    (folder / CARD).write_text(f"license: {DEFAULT_LICENCE}\n")
+    (folder / WEIGHTS).symlink_to(DEFAULT.fetch(WEIGHTS, DEFAULT_SHA256))
+    return folder

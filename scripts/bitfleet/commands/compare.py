@@ -25,7 +25,7 @@ from bitfleet.common.status_line import warnings_shown
 from bitfleet.common.terminal import console, say
 from bitfleet.common.text import EXCEL_WITHOUT_TABLE
 from bitfleet.comparing import PUBLISHED, FromScratch
-from bitfleet.simulation import comparison
+from bitfleet.simulating import name_of
 from bitfleet.simulation.setup import SimulationError
 
 OWN: Final = "Your own system: options as for simulate; a method may be FILE.py:CLASS"
@@ -129,7 +129,7 @@ def compare(
             results = bitfleet.compare(
                 _source(data),
                 presets=_listed(preset),
-                own={f"own: {comparison.name_of(own.values())}": own} if own else {},
+                own={f"own: {name_of(own.values())}": own} if own else {},
                 precisions=_listed(precisions),
                 seeds=seeds_of(seeds),
                 baselines=baselines,

@@ -15,8 +15,6 @@ from typing import Annotated, Any, Final
 
 import typer
 import urllib3
-from rich import box
-from rich.table import Table
 
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.jobs.pretrained import network as pretrained
@@ -31,11 +29,10 @@ from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.rungs import typed_precision
 from bitfleet.protocol.networks import resnet18
+from bitfleet.simulation.demo import PREFIX, DemoError, console, say
 from bitfleet.simulation.demo.dealing import USUAL_ALPHA, Dealt, dealt
-from bitfleet.simulation.demo.launch import PREFIX, DemoError, DemoFleet, console, say
-from bitfleet.simulation.demo.outcome import evaluate
 from bitfleet.simulation.demo.photo_demo import FOR_DIGITS, FOR_PHOTOGRAPHS, photo_demo
-from bitfleet.simulation.demo.report import render
+from bitfleet.simulation.demo.scratch_demo import DemoFleet, read_result, scratch_report, show_result
 from bitfleet.simulation.samples import PACKAGED, SHAPE, gather, write_folders, write_samples
 
 FROM_SCRATCH: Final = frozenset({"scratch", "width", "rounds", "precisions"})
@@ -121,10 +118,10 @@ def demo(
         )
         running = stack.enter_context(DemoFleet(folder, fleet, job, broker))
         running.train()
-        result = evaluate(running, began_s)
-    _show(result)
+        result = read_result(running, began_s)
+    show_result(result)
     report = (keep or Path.cwd()) / "demo-report.html"
-    write_output(report, render(result).encode())
+    write_output(report, scratch_report(result).encode())
     _write(json_file, result)
     say(f"report: {report}" + (f"; models, logs and state: {keep}" if keep else ""))
     if result["failures"]:
@@ -212,39 +209,6 @@ def _output(keep: Path | None) -> Path:
     if folder.is_dir() and os.access(folder, os.W_OK):
         return folder
     return Path(mkdtemp(prefix="bitfleet-demo-output-"))
-
-
-def _show(result: dict[str, Any]) -> None:
-    table = Table(title="Results by device", title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    table.add_column("device")
-    table.add_column("\nruns")
-    table.add_column("takes\nJ/day", justify="right")
-    headers = ("accu-\nracy", "model\nkB", "p50\nms", "sent\nkB", "of\nfp32", "recvd\nkB", "of\nfp32")
-    for header in headers:
-        table.add_column(header, justify="right", no_wrap=True)
-    for device in result["devices"]:
-        table.add_row(
-            device["name"],
-            device["precision"],
-            f"{device['needs_j_per_day']:.0f}",
-            f"{100 * device['accuracy']:.1f} %",
-            f"{device['model_bytes'] / 1000:.0f}",
-            f"{device['p50_ms']:.2f}",
-            f"{device['update_bytes'] / 1000:.0f}",
-            f"1/{device['up_ratio']:.1f}",
-            f"{device['received_bytes'] / 1000:.0f}",
-            f"1/{device['down_ratio']:.1f}",
-        )
-    console.print(table)
-    for reason in dict.fromkeys(device["reason"] for device in result["devices"]):
-        say(reason)
-    for export in result["exports"]:
-        equal = f"{export['agree']} of {export['pictures']} pictures"
-        say(f"{export['precision']}: the exported file computes the same as the integer reference on {equal}")
-    if killed := result["killed"]:
-        say(
-            f"{killed['device']} was killed in round {killed['round']}: its update was counted {killed['counted']} time"
-        )
 
 
 def main() -> None:

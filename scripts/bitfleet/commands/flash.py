@@ -26,6 +26,7 @@ from rich.console import Console
 
 from bitfleet.aggregator.commands.option_groups import with_groups
 from bitfleet.cli import as_script
+from bitfleet.commands import flash_options
 from bitfleet.commands.flash_options import (
     Aggregator,
     AllowLoopback,
@@ -51,29 +52,27 @@ from bitfleet.edge.settings.config import read_toml
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.text import printable
-from bitfleet.provisioning.flash import FlashError, agent_package, pictures, power, ssh
+from bitfleet.provisioning.flash import FlashError, agent_package, pictures
 from bitfleet.provisioning.flash import pi_os as pi
 from bitfleet.provisioning.flash.batch import WRITTEN, identities, read_cards
 from bitfleet.provisioning.flash.boot_partition import BootPartition, boot_partition, find, read_table
-from bitfleet.provisioning.flash.contents import contents
-from bitfleet.provisioning.flash.disks import Disk
-from bitfleet.provisioning.flash.fleet import Fleet, stored_release_key
-from bitfleet.provisioning.flash.jetson import check_source, data_folder, installer
-from bitfleet.provisioning.flash.pi_os import give
-from bitfleet.provisioning.flash.write import (
-    claimed,
+from bitfleet.provisioning.flash.disks import (
+    Disk,
+    claim_disk,
     copy_sparse,
     copy_start,
-    created,
+    create_image_file,
     head_of,
     imager_manifest,
-    verify,
+    verify_written,
+    write_image,
 )
-from bitfleet.provisioning.flash.write import write as write_image
-from bitfleet.provisioning.image.build import build, check_programs
-from bitfleet.provisioning.image.debian_archive import mirror as own_mirror
+from bitfleet.provisioning.flash.identity import Fleet, stored_release_key
+from bitfleet.provisioning.flash.jetson import check_source, data_folder, jetson_installer, logged_in
+from bitfleet.provisioning.flash.pi_os import describe_card, write_identity
+from bitfleet.provisioning.image.build import build_image, check_programs, own_mirror
 from bitfleet.provisioning.package import debian, slot
-from bitfleet.provisioning.package.release_key import read_public
+from bitfleet.provisioning.package.bundle import read_public
 from bitfleet.provisioning.source import made_at
 
 app = typer.Typer(help=__doc__, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
@@ -128,7 +127,7 @@ def image(
     with _steps("building the image") as begin, temporary_folder(output.parent) as scratch:
         agent = package or agent_package.build(scratch, key, begin)
         plain = scratch / "card.img"
-        build(plain, agent, cache, mirror or own_mirror(), made_at(), trains=trains, on_step=begin)
+        build_image(plain, agent, cache, mirror or own_mirror(), made_at(), trains=trains, on_step=begin)
         with open_output(output, DISK_IMAGE) as target:
             if output.suffix == PACKED:
                 begin("compressing")
@@ -198,7 +197,7 @@ def card(
     person = login.chosen()
     target = disk and _checked(image, disk)
     draft = who.draft()
-    power.warn(draft.settings)
+    flash_options.warn_of_budget(draft.settings)
     with pictures.packed(data, draft) as packed:
         if packed.left_out:
             left_out = counted(packed.left_out, "file", "left off the card, which the agent does not need")
@@ -207,8 +206,8 @@ def card(
         key = _release_key(release_key, packages)
 
         def fill(boot: BootPartition, file: BootFile = draft) -> None:
-            pi.prepare(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
-            give(boot, pictures.put(boot, packed.archive, file))
+            pi.prepare_pi_os(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
+            write_identity(boot, pictures.put(boot, packed.archive, file))
 
         if target is None:
             _rehearse_mounted(image, fill)
@@ -217,7 +216,7 @@ def card(
         file = who.boot_file()
         with _written(image, target, yes=yes) if target else nullcontext():
             fill(boot := find(disk or image), file)
-            summary = contents(boot)
+            summary = describe_card(boot)
     say(f"{disk or image}: ready; the board asks to join as {who}", stderr=True)
     for line in summary:
         say(f"  {line}", stderr=True)
@@ -261,7 +260,7 @@ def pi_os(
     pi.check_system(boot)
     packages = _packages(package)
     key = _release_key(release_key, packages)
-    pi.prepare(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
+    pi.prepare_pi_os(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
     say(f"{image}: installs {', '.join(one.name for one in packages)} at its first boot", stderr=True)
     if manifest is not None:
         write_output(manifest, imager_manifest(image), JSON)
@@ -280,10 +279,10 @@ def identity(image: Target, who: Identity, network: Network) -> None:
     """
     boot = find(image)
     wifi = network.chosen()
-    power.warn(who.draft().settings)
+    flash_options.warn_of_budget(who.draft().settings)
     pi.check_boots(boot)  # before a token is created
     file = who.boot_file()
-    give(boot, file, wifi)
+    write_identity(boot, file, wifi)
     say(f"{image}: joins as {who}", stderr=True)
     if who.camera and "user-data" not in boot.names():
         say("warning: the Pi's own camera needs Raspberry Pi OS; here, use a USB or network camera", stderr=True)
@@ -314,13 +313,13 @@ def jetson(
             "--sleep, sleep_s: only a card switches itself off; on a Jetson, start 'run --once' by a timer"
         )
     data_folder(who.draft())
-    power.warn(who.draft().settings, power.JETSON)
+    flash_options.warn_of_budget(who.draft().settings, flash_options.JETSON)
     if not destination:
-        print(installer(who.boot_file(), source), end="")
+        print(jetson_installer(who.boot_file(), source), end="")
         return
-    with ssh.logged_in(destination) as remote:  # before a token is created
+    with logged_in(destination) as remote:  # before a token is created
         file = who.boot_file()
-        remote.install(installer(file, source))
+        remote.install(jetson_installer(file, source))
     say(f"{destination}: ready; it asks to join as {who}", stderr=True)
     who.print_camera_link(file)
 
@@ -347,7 +346,7 @@ def batch(
         raise FlashError("--image and --disk go together: what to write, and where")
     cards = read_cards(table)
     more = read_toml(settings) if settings else {}
-    power.warn(more)
+    flash_options.warn_of_budget(more)
     fleet = Fleet.of(aggregator, os.environ)
     if not allow_loopback:
         fleet.check_reachable()
@@ -362,7 +361,7 @@ def batch(
             with _written(
                 image, _checked(image, disk), yes=False
             ):  # asked every time: another disk may have that name now
-                give(find(disk), BootFile.parse(path.read_bytes()))
+                write_identity(find(disk), BootFile.parse(path.read_bytes()))
             done.touch()
 
 
@@ -411,10 +410,10 @@ def _written(image: Path, card: Disk, *, yes: bool) -> Iterator[None]:
     if not (yes or card.is_new):
         typer.confirm(printable(f"Erase {card} and write {image.name} onto it?"), abort=True, err=True)
     image_bytes = image.stat().st_size
-    with created(disk) if card.is_new else claimed(disk) as target:
+    with create_image_file(disk) if card.is_new else claim_disk(disk) as target:
         with status_line(console, "writing") as progress:
             size, digest = write_image(image, target, lambda done: progress("writing", done / image_bytes))
-            verify(target, size, digest, lambda done: progress("verifying", done / size))
+            verify_written(target, size, digest, lambda done: progress("verifying", done / size))
         say(f"{disk}: holds {image.name}, SHA-256 {digest}", stderr=True)
         yield
 

@@ -1,10 +1,11 @@
 """Options that the commands of `bitfleet flash` share. Related options are grouped in dataclasses."""
 
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Final
 
 import typer
 
@@ -14,11 +15,15 @@ from bitfleet.edge.commands.camera import print_link
 from bitfleet.edge.commands.options import JOIN_TOKEN, join_token
 from bitfleet.edge.settings.config import parse_config, read_toml
 from bitfleet.edge.system.first_boot import BootFile
+from bitfleet.edge.system.power.bootloader import SETTING
+from bitfleet.edge.system.power.policy import OFF_W
+from bitfleet.edge.system.power.supply import shortfall
+from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.text import printable
-from bitfleet.provisioning.flash import FlashError, camera
-from bitfleet.provisioning.flash.fleet import Fleet
-from bitfleet.provisioning.flash.pi_os import Person, read_public_keys
-from bitfleet.provisioning.flash.wifi import WiFi
+from bitfleet.provisioning.flash import FlashError, identity
+from bitfleet.provisioning.flash.identity import Fleet
+from bitfleet.provisioning.flash.login import Person, read_public_keys
+from bitfleet.provisioning.flash.pi_os import WiFi
 
 Source = Annotated[Path, typer.Argument(help="An image of a whole card; .xz, .zst and .gz are decompressed.")]
 Reader = Annotated[Path, typer.Argument(help="The card, like /dev/sdb, or a new .img file.")]
@@ -61,7 +66,7 @@ class Identity:
     days: Days = 7.0
     settings: Settings = None
     allow_loopback: AllowLoopback = False
-    camera: Annotated[
+    identity: Annotated[
         bool, typer.Option("--camera", help="Use the board's camera, and print the link to its page. Needs --device.")
     ] = False
     sleep: Annotated[
@@ -89,7 +94,7 @@ class Identity:
                 raise FlashError("--camera needs --device, because the link to the page contains the board's name")
             table = more.get("camera", {})
             parse_config(more)
-            more["camera"] = camera.settings(digest_of(self._page_key), table)
+            more["camera"] = identity.camera_settings(digest_of(self._page_key), table)
         fleet = Fleet.of(self.aggregator, os.environ)
         if not self.allow_loopback:
             fleet.check_reachable()
@@ -105,7 +110,7 @@ class Identity:
         """Print the link to the camera's page, if there is one. The card has only the digest of its key."""
         if self.camera:
             say("open the camera's page with this link, and keep it private:", stderr=True)
-            print_link(camera.link(file.settings["camera"], self.device, self._page_key), qr_code=True)
+            print_link(identity.camera_link(file.settings["camera"], self.device, self._page_key), qr_code=True)
 
     def __str__(self) -> str:
         return self.device or "its host name"
@@ -146,3 +151,41 @@ class Login:
         if bool(self.user) != (self.ssh_key is not None):
             raise FlashError("--user and --ssh-key go together: password login is disabled")
         return Person(self.user, read_public_keys(self.ssh_key)) if self.ssh_key else None
+
+
+# --- Warning of a budget that the board may not keep ---
+# Only the board's family is known before it boots.
+
+
+@dataclass(frozen=True, slots=True)
+class Family:
+    """Boards, from the lowest idle power to the highest, and how to make them sleep."""
+
+    boards: tuple[str, ...]
+    remedy: str
+
+
+RASPBERRY_PI: Final = Family(
+    ("Raspberry Pi Zero 2 W", "Raspberry Pi 3", "Raspberry Pi 4", "Raspberry Pi 5"),
+    "switch the board off between wakes: --sleep 600, or sleep_s in --settings",
+)
+JETSON: Final = Family(
+    ("Jetson Orin Nano", "Jetson AGX Orin"), "switch the board off between wakes, and start 'run --once' by a timer"
+)
+
+
+def warn_of_budget(settings: Mapping[str, Any], family: Family = RASPBERRY_PI) -> None:
+    """Name the most frugal board that exceeds the budget. Raises ConfigError."""
+    config = parse_config(settings)
+    off_w = (config.off_w or OFF_W) if config.sleep_s else None
+    for name in family.boards:
+        board = board_of(name, config.idle_w)
+        short = shortfall(config.own_budget, board, "it", off_w=off_w, wake_j=config.wake_j, remedy=family.remedy)
+        if short:
+            say(f"on a {name} or a larger board, {short}", label="warning", style="yellow", stderr=True)
+            break
+    if config.depends_on_bootloader:
+        note = f"a Pi 5 will set {SETTING}=1 in its bootloader if that is safe; other boards need sleep_command"
+        say(note, label="note", stderr=True)
+    if config.sleep_s:
+        say("use an always-on supply: most power banks switch off under a sleeping board", label="note", stderr=True)

@@ -40,9 +40,8 @@ def _written(network: str, folder: Path) -> bytes:
     """Write the files, and return their digests by rung, as JSON."""
     # These take seconds to import.
     from bitfleet.aggregator.models.timing_files import timed_rungs, timing_file
-    from bitfleet.learning.fleets import fleet_folder, fleet_settings
     from bitfleet.learning.rung_costs import _at_top
-    from bitfleet.simulation.local.in_process import Aggregator
+    from bitfleet.simulation.local.in_process import Aggregator, fleet_folder, fleet_settings
 
     digests = {}
     try:

@@ -1,9 +1,13 @@
 """`bitfleet learn`: make a model from a folder, without a server."""
 
 import json
+import os
+import shlex
+import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from math import ceil
 from pathlib import Path
 from shlex import quote
 from typing import Annotated, Any, Final
@@ -12,23 +16,115 @@ import typer
 
 from bitfleet import learning
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
-from bitfleet.commands import best_model
-from bitfleet.commands.model_file import ModelFile
 from bitfleet.common.files.formats import HTML, ONNX
-from bitfleet.common.files.outputs import LEARNED, check_output
+from bitfleet.common.files.outputs import LEARNED, check_output, open_output
 from bitfleet.common.spelling import NETWORKS, spell
 from bitfleet.common.status_line import status_line, warnings_shown
-from bitfleet.common.terminal import Table, console, say
+from bitfleet.common.terminal import Table, console, say, say_note
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import LabelledPictures
+from bitfleet.edge.storage.folder_lock import locked_folder
 from bitfleet.errors import Error, as_error
 from bitfleet.export.read_back import exported_facts
+from bitfleet.learning.attempt import is_frozen
 from bitfleet.learning.rung_costs import PREDICTED
-from bitfleet.learning.search import USUAL_MINUTES
+from bitfleet.learning.search import USUAL_MINUTES, SearchCosts, download_mb, networks_to_try
 from bitfleet.model import Model, OnProgress, load, path_of
-from bitfleet.protocol.classifier.metadata import PREFIX, describe_losses
+from bitfleet.protocol.classifier.metadata import PREFIX, LearnedFrom, count_pictures, describe_losses, facts_in
 from bitfleet.protocol.costs.boards import SHORT_NAMES
 from bitfleet.protocol.costs.cost_model import as_range, daily_j
+from bitfleet.protocol.operators.mending import mended
+
+
+def _offer_search(model: Model, source: Path, pictures: int, options: Mapping[str, object]) -> bool:
+    """Return whether a user at a terminal wants the search now. Otherwise print its command, with these options."""
+    if is_frozen(model.network):
+        return False
+    names = networks_to_try(None, options["network"] or options["start"])
+    minutes = min(USUAL_MINUTES, ceil(SearchCosts(model, pictures).remaining_s(names, names) / 60))
+    cost = f"about {minutes:g} min"
+    if megabytes := sum(map(download_mb, names)):
+        cost += f", and a download of {megabytes} MB"
+    with suppress(typer.Abort):
+        if _has_user() and typer.confirm(f"Look for a more accurate model? It takes {cost}."):
+            return True
+    words = [str(source), "--best"]
+    for name, value in options.items():
+        if value is not None:
+            words += [f"--{name.replace('_', '-')}", str(value)]
+    say(f"{spell('learn')} {shlex.join(words)}", label=f"for a better model ({cost}; includes --train)")
+    return False
+
+
+def _has_user() -> bool:
+    """A job in the background would be stopped by a question."""
+    try:
+        return sys.stdout.isatty() and os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:
+        return False
+
+
+def _table_of_networks(model: Model) -> Table:
+    is_predicted = model.networks[0].cost.energy_source == PREDICTED
+    table = Table("network", "rung", "validation", "ms, predicted" if is_predicted else "ms", "MB", "")
+    for result in model.networks:
+        table.add_row(
+            result.title,
+            result.name,
+            "" if result.validation is None else f"{result.validation:.0%}",
+            as_range(result.cost.latency_ms, result.cost.up_to),
+            f"{result.size_bytes / 1e6:,.1f}",
+            "chosen" * result.chosen,
+        )
+    return table
+
+
+def _serve_line(file: Path, pictures: Path, *, has_test_pictures: bool) -> str:
+    """The fleet needs the pictures too, because a file cannot learn new labels without forgetting its own."""
+    words = ["--start", str(file), "--data", str(pictures)]
+    if has_test_pictures:
+        words += ["--holdout", str(pictures)]
+    return f"{spell('serve')} {shlex.join(words)}"
+
+
+class ModelFile:
+    """Takes a search's best model so far, unless it has a better one of the same pictures from another call."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._folder = path.resolve().parent
+        self._written: dict[str, str] | None = None
+
+    def offer(self, model: Model) -> bool:
+        """Return whether the model was written."""
+        facts = facts_in(model._onnx)  # noqa: SLF001
+        with locked_folder(self._folder):  # so that no other search writes between the check and the write
+            present = exported_facts(self._path)
+            if present != self._written and _is_as_good(LearnedFrom.parse(present), LearnedFrom.parse(facts)):
+                return False
+            self._write(model)
+        return True
+
+    def replace(self, model: Model) -> None:
+        with locked_folder(self._folder):
+            self._write(model)
+
+    def _write(self, model: Model) -> None:
+        onnx = model._onnx  # noqa: SLF001
+        present = exported_facts(self._path)
+        is_draft = present == self._written
+        with as_error(), open_output(self._path, ONNX, notify=say_note, keeps_earlier=not is_draft) as file:
+            file.write(mended(onnx))
+        self._written = facts_in(onnx)
+        for loss in describe_losses(f"the earlier {self._path}", present, model.classes, count_pictures(self._written)):
+            say(loss, label="warning", style="yellow", stderr=True)
+
+
+def _is_as_good(present: LearnedFrom | None, new: LearnedFrom | None) -> bool:
+    if present is None or new is None or present.digest != new.digest or present.validation is None:
+        return False
+    return present.validation >= (new.validation or 0.0)
+
 
 SUSPECTS_SHOWN: Final = 10
 
@@ -126,19 +222,19 @@ def learn(
             _print_json(model, file, others)
             return model
         if best:
-            console().print(best_model.table_of_tried(model))
+            console().print(_table_of_networks(model))
         else:
             _print_rungs(model, inferences)
         _print_result(model, file, others, report, board)
         if best or train or starts_from_export:
-            line = best_model.serve_line(file, pictures, has_test_pictures=model.evaluation is not None)
+            line = _serve_line(file, pictures, has_test_pictures=model.evaluation is not None)
             say(line, label="for a fleet")
         return model
 
     model = make_model(best=best, minutes=minutes, rung=rung, all_rungs=all_rungs, train=train)
     if not (best or rung or all_rungs or train or as_json or starts_from_export):
         typed = options | {"inferences": budget and inferences, "out": out, "report": report}
-        if best_model.offer_search(model, pictures, len(source.pictures), typed):
+        if _offer_search(model, pictures, len(source.pictures), typed):
             make_model(best=True)
 
 
@@ -180,7 +276,7 @@ def _print_json(model: Model, file: Path, others: Mapping[str, str]) -> None:
 def _print_rungs(model: Model, inferences: int) -> None:
     for each in model.networks:
         say(str(each), label="chosen" if each.chosen else "also tried")
-    console().print(_table(model, inferences))
+    console().print(_table_of_rungs(model, inferences))
     if reading := next((rung.reading for rung in model.rungs if rung.reading), None):
         console().print(_table_of_whole_pictures(model, inferences))
         basis = "is predicted from" if reading.energy_source == PREDICTED else "was timed on"
@@ -232,7 +328,7 @@ def _reporting() -> Iterator[OnProgress]:
         yield progress
 
 
-def _table(model: Model, inferences: int) -> Table:
+def _table_of_rungs(model: Model, inferences: int) -> Table:
     sources = {rung.cost.energy_source for rung in model.rungs}
     energy = f"mJ, {' or '.join(sorted(sources))}"
     time = "ms, predicted" if PREDICTED in sources else "ms"

@@ -182,8 +182,7 @@ def _default_network(stack: ExitStack) -> Path:
     """Return the file with which a new fleet computes features. It lasts as long as `stack`."""
     try:
         from bitfleet.aggregator.models import backbone, versions
-        from bitfleet.learning.fleets import fleet_folder, fleet_settings
-        from bitfleet.simulation.local.in_process import Aggregator
+        from bitfleet.simulation.local.in_process import Aggregator, fleet_folder, fleet_settings
     except ModuleNotFoundError as error:
         raise Error(lacking(error, "picking without a model", "local-fleet") or str(error)) from error
     folder = stack.enter_context(fleet_folder())

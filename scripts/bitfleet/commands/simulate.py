@@ -14,14 +14,17 @@ To resume after an interruption, run the same command again.
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import mean
 from typing import Annotated, ClassVar, Final
 
 import typer
+from rich import box
 from rich.console import Console
+from rich.table import Table
 
 import bitfleet
 from bitfleet.aggregator.jobs.presets import PRESETS
@@ -31,9 +34,8 @@ from bitfleet.common.files.outputs import check_output, write_output, write_tabl
 from bitfleet.common.status_line import warnings_shown
 from bitfleet.common.terminal import console, say_note
 from bitfleet.common.text import EXCEL_HELP, EXCEL_WITHOUT_TABLE
-from bitfleet.provisioning.package.extension import in_checkout
-from bitfleet.simulation.report import plot, table
-from bitfleet.simulation.setup import Interrupted, SimulationError, Tier
+from bitfleet.provisioning.source import in_checkout
+from bitfleet.simulation.setup import Interrupted, Outcome, SimulationError, Tier, bits_per_parameter
 
 FOLDER: Final = in_checkout("simulations")
 CsvOption = Annotated[Path | None, typer.Option("--csv", help="Write a row for each round to this file.")]
@@ -227,7 +229,7 @@ def simulate(
     outcomes = results._outcomes  # noqa: SLF001 (this table is older than `Results`, and says more about one system)
     label = "smoke run, not tier r" if tier is Tier.SMOKE else f"tier {tier}"
     if tier is not Tier.DEFAULT:
-        Console().print(table(outcomes, label))
+        Console().print(details_table(outcomes, label))
     console().print(results)
     if json_file:
         write_file(json_file, results.as_json().encode(), JSON)
@@ -236,7 +238,40 @@ def simulate(
     if plot_file and (tier is Tier.DEFAULT or baselines):
         results.plot(plot_file)
     elif plot_file:
-        write_file(plot_file, plot(outcomes, label, plot_file.suffix.lower().removeprefix(".")), CHART)
+        from bitfleet.simulation.chart import details_chart  # matplotlib takes half a second
+
+        write_file(plot_file, details_chart(outcomes, label, plot_file.suffix.lower().removeprefix(".")), CHART)
+
+
+def details_table(outcomes: Sequence[Outcome], label: str) -> Table:
+    """Tabulate the accuracy at every precision and the costs, with the mean and range over the seeds."""
+    setup = outcomes[0].setup
+    seeds = ", ".join(str(outcome.setup.seed) for outcome in outcomes)
+    title = f"{label}: {setup.network}\n{setup.method} {setup.precision}, updates {setup.recipe}, seeds {seeds}"
+    shown = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD)
+    for header in ("", "mean", "min", "max", ""):
+        shown.add_column(header, justify="left" if not header else "right", no_wrap=bool(header))
+
+    def row(name: str, unit: str, values: Sequence[float], form: str) -> None:
+        shown.add_row(name, *(format(pick(values), form) for pick in (mean, min, max)), unit)
+
+    for name in setup.evaluate:
+        unit = f"% of the test, {outcomes[0].arithmetic[name]}, mean of {setup.last} rounds"
+        row(f"accuracy {name}", unit, [100 * outcome.mean(name) for outcome in outcomes], ".2f")
+    for name in ("up", "down"):
+        series = [outcome.up_bytes if name == "up" else outcome.down_bytes for outcome in outcomes]
+        row(f"bytes {name}", "per round", [mean(values) for values in series], ",.0f")
+        row("", "bits per parameter and device", [bits_per_parameter(setup, values) for values in series], ".3f")
+    for name in ("up", "down"):
+        spent = [outcome.up_mj if name == "up" else outcome.down_mj for outcome in outcomes]
+        if all(spent):
+            row(f"energy {name}", "mJ of radio energy per round, modelled", [mean(values) for values in spent], ",.2f")
+    if setup.private:
+        shown.add_row("ε", f"{setup.private:g}", "", "", f"for all rounds, δ = 1e-5, {setup.sampled} votes in each")
+    row("calibration", "bytes up, once", [outcome.calibration_bytes for outcome in outcomes], ",.0f")
+    row("loss", "nats, last round", [outcome.loss[-1] for outcome in outcomes], ".3f")
+    row("time", "s", [outcome.wall_s for outcome in outcomes], ",.0f")
+    return shown
 
 
 def seeds_of(seeds: str) -> list[int]:

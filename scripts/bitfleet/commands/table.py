@@ -1,10 +1,32 @@
 """The commands of `bitfleet`, and the functions behind them. Only the one that is called is imported."""
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from bitfleet.commands.research import RESEARCH
 from bitfleet.common.spelling import places
+
+RESEARCH: Final = "For research"
+
+_RESEARCH_VERBS: Final[Mapping[str, str]] = {
+    "model": "check build slice nested adopt calibrate mixed",
+    "job": "privacy",
+    "agent": "codecs",
+}
+_RESEARCH_OPTIONS: Final[Mapping[str, str]] = {
+    "serve": "architecture classifier preset method recipe downlink rates rounds epochs learning_rate",
+    "demo": "scratch rounds width precisions alpha",
+}
+
+
+def set_research_apart(name: str, command: Any) -> None:
+    """Move the verbs or options of Click's command `name` into their section."""
+    for verb in _RESEARCH_VERBS.get(name, "").split():
+        if verb in command.commands:  # only the verb that was typed is loaded
+            command.commands[verb].rich_help_panel = RESEARCH
+    for option in command.params:
+        if option.name in _RESEARCH_OPTIONS.get(name, "").split():
+            option.rich_help_panel = RESEARCH
+
 
 HERE: Final = "On this machine"
 FLEET: Final = "A fleet"

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from numbers import Real
@@ -10,7 +10,6 @@ from pathlib import Path
 
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
-from bitfleet.aggregator.models import backbone, versions
 from bitfleet.common.files.cache import delete_expired
 from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.load import open_source
@@ -21,9 +20,7 @@ from bitfleet.edge.agent.pictures import TRY_S
 from bitfleet.edge.training.process import NO_TRAINER, can_train
 from bitfleet.errors import Error, as_error
 from bitfleet.export.blas import one_thread
-from bitfleet.learning import start_model
-from bitfleet.learning.attempt import Attempt, Request, best_of, results_of
-from bitfleet.learning.fleets import LocalFleets, fleet_folder, fleet_settings
+from bitfleet.learning.attempt import Attempt, LocalFleets, Request, best_of, results_of
 from bitfleet.learning.rung_maker import NoFit
 from bitfleet.learning.search import USUAL_MINUTES, Search, networks_to_try
 from bitfleet.model import Model, OnProgress, StrPath, path_of
@@ -35,15 +32,41 @@ from bitfleet.protocol.classifier.class_names import (
     same_names,
     sendable,
 )
+from bitfleet.protocol.classifier.metadata import describe_losses
 from bitfleet.protocol.costs.boards import SHORT_NAMES
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.model.rungs import network_name, network_title
 from bitfleet.protocol.networks import PRETRAINED, pretrained_named
 from bitfleet.protocol.wire.messages import Birth, ClassSource
 from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS
 from bitfleet.selection import Splits, open_splits
-from bitfleet.simulation.local.in_process import Aggregator
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH
 from bitfleet.simulation.local.steps import Steps
+
+# --- Going on from a model that bitfleet wrote ---
+# The fleet takes its backbone, and solves the classifier again.
+
+
+def _rung_of_start(start: OwnModel) -> str | None:
+    """Return the rung that computes the file's features exactly, unless that is the top one."""
+    rung = str(start.precision)
+    return rung if rung in start.rungs[1:] else None
+
+
+def _require_usable_start(start: OwnModel, network: str | None, *, train: bool) -> None:
+    """Raise Error if the user has named another network than the file's, or asks for training that is impossible."""
+    if train and start.network.is_frozen:
+        raise Error(f"{network_title(start.network)} cannot be fine-tuned: leave out train")
+    if network not in {None, network_name(start.network)}:
+        raise Error(f"{start.path} holds a {network_title(start.network)}, not {network}: leave out the network")
+
+
+def _warn_of_start(start: OwnModel, birth: Birth, steps: Steps, *, compares: bool) -> None:
+    for loss in describe_losses(start.path, start.facts, birth.classes, birth.samples):
+        steps.warn(loss)
+    if compares and start.is_fine_tuned:
+        steps.warn(f"{start.path} may have learned from these pictures, so validation accuracies are upper bounds")
+
 
 log = logging.getLogger("bitfleet")
 
@@ -126,10 +149,10 @@ def learn(
         birth = replace(birth, inferences_per_day=inferences)
         classes = _classes_to_learn(birth.classes, known, steps)
         if own:
-            start_model.require_fit(own, named, train=train)
-            start_model.warn(own, birth, steps, compares=best or train)
+            _require_usable_start(own, named, train=train)
+            _warn_of_start(own, birth, steps, compares=best or train)
             named = None
-            rung = rung if rung or budget or max_ms else start_model.own_rung(own)
+            rung = rung if rung or budget or max_ms else _rung_of_start(own)
         files = source.pictures.paths if isinstance(source.pictures, StoredFiles) else ()
         request = Request(data, _test_split(data, classes), replace(birth, classes=classes), board, rung, files=files)
         fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack, classes)
@@ -197,22 +220,6 @@ def _best_network(attempt_with: Callable[[str], Attempt], steps: Steps, *, all_r
     model = chosen.model(all_rungs=all_rungs)
     model.networks = results_of(list(attempts.values()), chosen)
     return model
-
-
-def new_network(network: str | None = None) -> bytes:
-    """Return the file that a new fleet gives its cameras, which only computes features. Raises Error."""
-    with (
-        as_error(),
-        one_thread(),
-        fleet_folder() as folder,
-        closing(Aggregator(fleet_settings(folder, network=network))) as fleet,
-    ):
-        fleet.next_offers()
-        with fleet.context.store.reading() as session:
-            file = backbone.features_file(session, versions.current(session).backbone)
-        if file is None:
-            raise Error("the network could not be quantized")
-        return fleet.blobs.get(file.digest)
 
 
 def birth_of(data: Path) -> Birth:

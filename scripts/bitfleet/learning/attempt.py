@@ -1,34 +1,87 @@
-"""What `learn` does with one pretrained network: find the best rung within the limits, and make its model."""
+"""What `learn` does with a pretrained network: find the best rung within the limits, and compare it with others."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from typing import Final
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.jobs.pretrained.network import SPARE
+from bitfleet.aggregator.models.classes import name_classes
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.common.spelling import spell
 from bitfleet.edge.system.board import processor
 from bitfleet.errors import Error
-from bitfleet.learning.remembering_device import RememberingDevice
+from bitfleet.learning.device import RememberingDevice
 from bitfleet.learning.rung_costs import PREDICTED, measured, predicted, with_reading
-from bitfleet.learning.rung_maker import NoFit, RungMaker
-from bitfleet.learning.search_rules import WITHIN_LIMIT_SIGMAS, choose_result
-from bitfleet.learning.task_costs import TaskCosts
+from bitfleet.learning.rung_maker import NoFit, RungMaker, TaskCosts
 from bitfleet.model import Measurement, Model, NetworkResult, Rung
+from bitfleet.protocol.classifier.class_names import is_unsorted
+from bitfleet.protocol.classifier.gain import Difference
 from bitfleet.protocol.costs.boards import SHORT_NAMES
 from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.day import Day, describe_excess, fitting_rungs, predicted_idle_day
 from bitfleet.protocol.costs.limits import Limits
-from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.architecture import Architecture, Levels
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.model.rungs import network_name, stored_name
+from bitfleet.protocol.networks import PRETRAINED, variant, with_levels
 from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource, FrameCost
 from bitfleet.selection import Splits
-from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.in_process import Aggregator, fleet_folder, fleet_settings
 from bitfleet.simulation.local.steps import Steps
+
+SEARCH_SIGMAS: Final = 1.0
+"""The standard errors by which a slower model must lead in `learn --best`. From L. Breiman et al., "Classification and
+Regression Trees", 1984, section 3.4.3."""
+WITHIN_LIMIT_SIGMAS: Final = 0.0
+"""The same for `learn` with a limit. All of its models are fast enough, so any lead counts."""
+OUT_OF_REACH: Final = 2 / 3
+"""A frozen network with this share of the others' mistakes knows things that fine-tuning would not teach them."""
+
+
+def choose_result(results: Sequence[NetworkResult], pictures: int, sigmas: float = SEARCH_SIGMAS) -> NetworkResult:
+    """Return the fastest of those within `sigmas` standard errors of the most accurate.
+
+    A rung that was fine-tuned replaces its pretrained form, because the fleet's release check has compared the two
+    more finely.
+    """
+    tuned = {(result.network, result.rung) for result in results if result.fine_tuned}
+    candidates = [result for result in results if result.fine_tuned or (result.network, result.rung) not in tuned]
+    best = max(map(_accuracy, candidates))
+    equals = (
+        result
+        for result in candidates
+        if not Difference.of_accuracies(best, _accuracy(result), pictures).is_loss(sigmas)
+    )
+    return min(equals, key=lambda result: result.cost.latency_ms)
+
+
+def worth_fine_tuning(results: Sequence[NetworkResult], pictures: int) -> NetworkResult | None:
+    """Return the network that trains fastest, unless fine-tuning is unlikely to change the choice."""
+    trainable = [result for result in results if not is_frozen(result.network)]
+    if not trainable or min(map(_error_rate, trainable)) == 0:
+        return None
+    leader = choose_result(results, pictures)
+    if is_frozen(leader.network) and _error_rate(leader) <= OUT_OF_REACH * min(map(_error_rate, trainable)):
+        return None
+    return min(trainable, key=lambda result: result.size_bytes)
+
+
+def is_frozen(network: str) -> bool:
+    return network in PRETRAINED and PRETRAINED[network].is_frozen
+
+
+def _accuracy(result: NetworkResult) -> float:
+    return result.validation or 0.0
+
+
+def _error_rate(result: NetworkResult) -> float:
+    return 1 - _accuracy(result)
 
 
 @dataclass(frozen=True)
@@ -109,7 +162,7 @@ class Attempt:
         return model
 
 
-def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> Attempt:
+def _make_attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> Attempt:
     """Run a new fleet until it has the rung to take. Raises NoFit, or Error for what no network would change."""
     network = fleet.context.job.network
     birth = request.birth
@@ -208,3 +261,36 @@ def _with_whole_day(birth: Birth, rungs: Mapping[str, Rung], idle_j: float) -> B
     reading_mj = {rung.pixels: _reading_mj(rung) for rung in rungs.values()}
     frame_costs = tuple(FrameCost(side, energy_mj) for side, energy_mj in reading_mj.items())
     return replace(birth, budget_j_per_day=birth.budget_j_per_day - idle_j, frame_costs=frame_costs)
+
+
+@dataclass(frozen=True)
+class LocalFleets:
+    """Starts fleets of one device, which stay open as long as `stack`. `flips` is None for the network's default.
+
+    `classes` are the folders to learn. A fleet finds them itself, unless the start model has one such as `inbox`.
+    """
+
+    request: Request
+    start: Path | None
+    flips: str | None
+    steps: Steps
+    stack: ExitStack
+    classes: tuple[str, ...] = ()
+
+    def attempt(self, network: str | None, most_pixels: float = 0, **job: object) -> Attempt:
+        """Make a model with a network, by default without fine-tuning. Raises like `attempt`, or StartError."""
+        self.steps.begin("loading the pretrained network")
+        folder = self.stack.enter_context(fleet_folder())
+        settings = fleet_settings(folder, self.start, network=network, turns=self.flips, **job)
+        if settings.job.network.classes < len(self.request.birth.classes) <= SPARE:  # a weights file's old classes
+            widened = variant(settings.job.network, classes=len(self.request.birth.classes))
+            settings = replace(settings, job=replace(settings.job, architecture=widened.spec))
+        if levels := self.request.birth.levels:  # otherwise the fleet would first quantize without them, and then move
+            architecture = with_levels(settings.job.architecture, Levels.parse(levels))
+            settings = replace(settings, job=replace(settings.job, architecture=architecture))
+        fleet = self.stack.enter_context(closing(Aggregator(settings, inherits_classes=False)))
+        if any(map(is_unsorted, self.classes)):
+            name_classes(fleet.context, self.classes)
+        made = _make_attempt(fleet, folder, replace(self.request, most_pixels=most_pixels), self.steps)
+        fleet.context.models.release()
+        return made

@@ -1,35 +1,164 @@
-"""Run a fleet of one device until it has made a rung, and test the result."""
+"""Run a fleet of one device until it has made a rung, test the result, and say what that has cost."""
 
 import json
-from collections.abc import Collection, Mapping
+import time
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
 from typing import Final
 
+from bitfleet.aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.model_states import TrainingState, TrainingView
 from bitfleet.aggregator.models import evaluation as held_back
 from bitfleet.aggregator.planner.runs import Kind, Run
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder import fine_tuning, flipping
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.tables import Export, Round
 from bitfleet.aggregator.storage.tables import Model as Version
-from bitfleet.common.number_formats import span
+from bitfleet.common.number_formats import plural, span
+from bitfleet.common.spelling import spell
 from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import in_fleet
+from bitfleet.datasets.source_layout import count_set_aside
+from bitfleet.edge.system.board import work_mj
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.export.writer import attach_metadata
-from bitfleet.learning.remembering_device import RememberingDevice
-from bitfleet.learning.stated_accuracy import cross_validated, with_test
-from bitfleet.learning.task_costs import TaskCosts
+from bitfleet.learning.device import RememberingDevice
 from bitfleet.model import Accuracy, Model, Training
+from bitfleet.protocol.classifier.accuracy import NOT_KNOWN, TOO_FEW, TOO_FEW_ADVICE
+from bitfleet.protocol.classifier.class_names import listed
 from bitfleet.protocol.classifier.confidence import file_without_centres
+from bitfleet.protocol.classifier.gain import Change
 from bitfleet.protocol.classifier.metadata import LEARNED_ACCURACY, LearnedFrom
+from bitfleet.protocol.model.rungs import RungNamer
 from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.tasks import TaskKind, is_tuning, kind_of
-from bitfleet.selection import Splits
+from bitfleet.selection import Splits, sample_facts
 from bitfleet.simulation.local.in_process import Aggregator
 from bitfleet.simulation.local.steps import Steps
-from bitfleet.training_pictures import sample_facts
+
+# --- What the trainings have cost ---
+# The aggregator cannot tell: it has a simulated clock and no network.
+
+_LEAST_ROUND_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Task:
+    offer: Offer
+    wall_s: float
+    cpu_s: float
+    sent_bytes: int
+
+
+class TaskCosts:
+    """Times the tasks of one device. With test pictures, the summaries do not ask for pictures to measure a gain."""
+
+    def __init__(self, *, has_test_pictures: bool = False) -> None:
+        self._has_test_pictures = has_test_pictures
+        self._tasks = list[_Task]()
+
+    def measure(self, work: Callable[[Offer], int], offer: Offer) -> None:
+        """Do a task with `work`, which returns the bytes of its update."""
+        wall_s = time.monotonic()
+        cpu_s = time.process_time()
+        sent_bytes = work(offer)
+        self._tasks.append(_Task(offer, time.monotonic() - wall_s, time.process_time() - cpu_s, sent_bytes))
+
+    def offers(self, rounds: Collection[int]) -> list[Offer]:
+        return [task.offer for task in self._tasks if task.offer.round in rounds]
+
+    def seconds_left(self, context: JobContext, offer: Offer) -> float:
+        """Estimate a fine-tuning's remaining time from its last round. 0 if that is unknown, or came from the cache."""
+        last = next((task for task in reversed(self._tasks) if is_tuning(task.offer)), None)
+        if not is_tuning(offer) or last is None or last.wall_s < _LEAST_ROUND_S:
+            return 0.0
+        with context.store.reading() as session:
+            place = fine_tuning.schedule_of(session.get_one(Round, offer.round))
+        following = place.run.second
+        rounds = place.rounds - place.done + (following.length * place.rounds if following else 0)
+        return rounds * last.wall_s * offer.most_steps / last.offer.most_steps
+
+    def trainings(self, context: JobContext) -> tuple[Training, ...]:
+        """Leave out one that was interrupted."""
+        with context.store.reading() as session:
+            ended = [each for each in recent(session, context) if each.ended_at is not None]
+        return tuple(self._training(each, context.job.rung_name) for each in reversed(ended))
+
+    def _training(self, found: TrainingView, named: RungNamer) -> Training:
+        rung = found.rungs[0]
+        tasks = [each for each in self._tasks if each.offer.round in found.rounds]
+        models = {each.offer.newest.digest: each.offer.newest.payload_bytes for each in tasks}
+        own = next((each for each in found.results if each.rung == rung), None)
+        changes = [f"{named(each.rung)}: {accuracy_change(each.model_dump())}" for each in found.results]
+        sentences = changes or [named(rung)]
+        sentences[0] += f"; {'second run, ' if found.is_second_run else ''}{training_state(found.model_dump())}"
+        is_tested = self._has_test_pictures and found.state is TrainingState.IN_USE
+        if found.is_unproven and not is_tested:
+            sentences.append(UNPROVEN)
+        elif own and own.change is Change.TOO_FEW and not self._has_test_pictures:
+            sentences.append(MORE_PICTURES)
+        before, after = (own.before, own.after) if own else (None, None)
+        if own and own.accuracy_before and own.accuracy_after:
+            before = own.accuracy_before.value
+            after = own.accuracy_after.value
+        return Training(
+            rung=rung,
+            state=found.state.value,
+            losses=tuple(step.loss for step in found.steps if step.loss is not None),
+            before=before,
+            after=after,
+            seconds=sum(each.wall_s for each in tasks),
+            energy_mj=work_mj(sum(each.cpu_s for each in tasks)),
+            sent_bytes=sum(each.sent_bytes for each in tasks),
+            received_bytes=sum(models.values()) + sum(each.offer.held_out_bytes for each in tasks),
+            summary=". ".join(sentences),
+        )
+
+
+# --- What `learn` says about a model's accuracy, and when it makes no claim ---
+
+NOTICEABLE_SHARE: Final = 0.05
+"""Setting aside a smaller share of the pictures cannot raise the accuracy by more than five points."""
+
+
+def _cross_validated_accuracy(
+    found: held_back.Evaluation | None, pictures: Mapping[str, int], source: Path
+) -> Accuracy:
+    """`pictures` counts those of the source by class."""
+    set_aside = count_set_aside(source)
+    hard = plural(set_aside, "hard picture")
+    picking = f"Label those that '{spell('pick FOLDER')}' lists, or add test pictures."
+    if found is None or found.validated is None or found.validated.has_small_classes:
+        advice = TOO_FEW_ADVICE
+        if set_aside:
+            advice += f" Sorting has set {hard} aside. {picking}"
+        return Accuracy(None, None, f"{NOT_KNOWN}, {TOO_FEW}", advice)
+    record = found.record
+    if record is not None and set_aside >= NOTICEABLE_SHARE * (set_aside + sum(pictures.values())):
+        summary = f"{found.figure:.0%} without the {hard} that sorting set aside, so it says little about new pictures"
+        return Accuracy(None, None, summary, picking)
+    mistakes = found.accuracy.confusions
+    summary = str(found).replace(" on 1 device", "") + (f". {mistakes}" if mistakes else "")
+    if record is None or not record.predicts_new_pictures:
+        return Accuracy(None, None, summary, found.advice, found.figure)
+    return Accuracy(record.value, record.range, summary, found.advice)
+
+
+def _with_test_accuracy(accuracy: Accuracy, tested: Evaluation) -> Accuracy:
+    """The test split gives the accuracy, unless it lacks half of the classes or more."""
+    untested = [each.name for each in tested.by_class if not each.pictures]
+    if 2 * len(untested) >= len(tested.classes):
+        return replace(accuracy, summary=f"{accuracy}. On test pictures of only some classes: {tested}")
+    advice = f"Not measured yet: {listed(untested)}. Add test pictures." if untested else ""
+    return Accuracy(tested.accuracy, tested.range, f"on the test pictures: {tested}", advice)
+
+
+# --- Making a rung ---
 
 DOING: Final = {TaskKind.SUM: "reading the pictures", TaskKind.SCORE: "validating", TaskKind.TUNE: "fine-tuning"}
 
@@ -118,7 +247,7 @@ class RungMaker:
         names = tuple(version.coverage)
         source = in_fleet(open_source(self.device.data, known=names), None, names)
         onnx = attach_metadata(self.fleet.blobs.get(file.digest), learned.facts() | sample_facts(source))
-        accuracy = cross_validated(validated, version.coverage, source.source)
+        accuracy = _cross_validated_accuracy(validated, version.coverage, source.source)
         model = _finished(onnx, accuracy, self._test(file), self.steps)
         with self.fleet.context.store.reading() as session:
             model.turns = flipping.describe_job(session, self.fleet.context)
@@ -210,7 +339,7 @@ def _finished(onnx: bytes, accuracy: Accuracy, tested: Evaluation | None, steps:
     if tested is not None:
         for note in tested.notes:
             steps.warn(note)
-        stated = asdict(with_test(accuracy, tested)) | {"by_class": list(map(asdict, tested.by_class))}
+        stated = asdict(_with_test_accuracy(accuracy, tested)) | {"by_class": list(map(asdict, tested.by_class))}
     model = Model(attach_metadata(file_without_centres(onnx), {LEARNED_ACCURACY: json.dumps(stated)}))
     model.evaluation = tested
     return model

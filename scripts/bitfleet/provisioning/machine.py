@@ -4,13 +4,19 @@ import os
 import platform
 import shutil
 from collections.abc import Sequence
+from functools import cache
+from hashlib import sha256
 from importlib.metadata import distributions
 from itertools import islice
 from os import cpu_count
 from pathlib import Path
 from typing import Any, Final
 
+from bitfleet.provisioning import source
+
 FAST_INTEGERS: Final = frozenset({"avx2", "avx512_vnni", "avx_vnni", "asimddp", "i8mm"})
+PACKAGES: Final = ("bitfleet", "numpy", "torch")
+SOURCES: Final = {source.OWN, *(source.ROOT / name for name in source.PACKAGES)}
 
 
 def describe_machine(packages: Sequence[str]) -> dict[str, Any]:
@@ -20,6 +26,16 @@ def describe_machine(packages: Sequence[str]) -> dict[str, Any]:
         "cores": cpu_count(),
         "versions": {"python": platform.python_version()} | installed_versions(packages),
     }
+
+
+@cache
+def software() -> str:
+    """Describe this process's software: package versions and a digest of the sources."""
+    digest = sha256()
+    for path in sorted({path for folder in SOURCES for path in folder.rglob("*.py")}):
+        digest.update(path.read_bytes())
+    packages = [f"{name} {version}" for name, version in installed_versions(PACKAGES).items()]
+    return ", ".join([*packages, f"sources {digest.hexdigest()[:8]}"])
 
 
 def installed_versions(packages: Sequence[str]) -> dict[str, str]:

@@ -55,6 +55,11 @@ def locate(name: str) -> Path:
     return OWN / Path(name).relative_to(OWN_IN_CLONE) if name.startswith(OWN_IN_CLONE) else ROOT / name
 
 
+def in_checkout(*names: str) -> Path:
+    """A path in this checkout, relative to the current folder. An installation uses the current folder itself."""
+    return Path(os.path.relpath(ROOT.joinpath(*names))) if IS_CLONE else Path(*names)
+
+
 def copy_source(folder: Path, *paths: str) -> None:
     for name, file in files(*paths):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)

@@ -13,7 +13,6 @@ includes the attackers of a smaller one, whatever the attack.
 """
 
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import Final, Self
 
 import numpy as np
@@ -21,7 +20,6 @@ import numpy as np
 from bitfleet.datasets import Dataset
 from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.precision import Float32
-from bitfleet.simulation.seeds import generator
 
 DEFAULT_AMOUNTS: Final = {"sign-flip": 1.0, "label-flip": 0.0, "nan": 0.0}
 """The default amounts of attacks that do not require one."""
@@ -30,12 +28,6 @@ _BEFORE_HEADER: Final = 5
 EXPECTED: Final = (
     "sign-flip[:FACTOR]:SHARE, scale:FACTOR:SHARE, gaussian:DEVIATION:SHARE, label-flip:SHARE or nan:SHARE"
 )
-
-
-@lru_cache(maxsize=16)
-def _attackers(share: float, seed: int, devices: int) -> frozenset[int]:
-    order = generator(seed, 0, "attackers").permutation(devices)
-    return frozenset(order[: int(share * devices + 1e-9)].tolist())
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +54,6 @@ class Attack:
         if not (tuned or kind in DEFAULT_AMOUNTS) or len(amounts) > (kind in TAKE_AMOUNT) or not 0 < share < 1:
             raise ValueError(f"expected {EXPECTED}, SHARE between 0 and 1")
         return cls(kind, amount, share)
-
-    def attackers(self, seed: int, devices: int) -> frozenset[int]:
-        """The devices that attack in a run of this seed."""
-        return _attackers(self.share, seed, devices)
 
     def pictures(self, honest: Dataset, classes: int) -> Dataset:
         """The pictures that an attacker trains on."""

@@ -31,14 +31,15 @@ from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError
 from bitfleet.aggregator.planner.bits.choice import MergedRound
 from bitfleet.aggregator.planner.bits.policy import Rates, from_plain, to_plain
 from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
-from bitfleet.common.files.outputs import write_output
+from bitfleet.common.files.formats import OutputError
+from bitfleet.common.files.outputs import make_output_folder, write_output
 from bitfleet.edge.storage.files import remove
 from bitfleet.protocol.codec.payload import MAX_AGE_ROUNDS, aged
 from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.precision import Float32
-from bitfleet.simulation.downlink import Chain
-from bitfleet.simulation.fleet_log import FleetResult
+from bitfleet.protocol.wire.messages import Step
 from bitfleet.simulation.setup import Outcome, Setup, SimulationError
+from bitfleet.simulation.summary import FleetResult
 
 _MODEL: Final = "model"
 _STATE: Final = "state"
@@ -98,6 +99,28 @@ class ResidualFolder:
 
     def _path(self, device: int, number: int) -> Path:
         return self.folder / f"{device}-{number}"
+
+
+@dataclass(frozen=True)
+class Chain:
+    """The state of a delta downlink: the newest base model and the last steps that led to it.
+
+    `held` names the state that each device fetched last.
+    """
+
+    state: bytes = b""
+    steps: tuple[Step, ...] = ()
+    held: Mapping[int, bytes] = field(default_factory=dict)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return everything except the state as JSON values."""
+        steps = [[step.before.hex(), step.digest.hex(), step.payload_bytes] for step in self.steps]
+        return {"steps": steps, "held": {str(device): name.hex() for device, name in self.held.items()}}
+
+    @classmethod
+    def from_json(cls, state: bytes, document: Mapping[str, Any]) -> Self:
+        steps = tuple(Step(bytes.fromhex(before), bytes.fromhex(digest), n) for before, digest, n in document["steps"])
+        return cls(state, steps, {int(device): bytes.fromhex(name) for device, name in document["held"].items()})
 
 
 @dataclass(frozen=True)
@@ -305,3 +328,13 @@ class CheckpointFolder:
                 f"{path}: {len(data)} bytes cannot be written: {error.strerror}; the previous file is intact, and the"
                 " same command resumes from it"
             ) from error
+
+
+def create_folder(folder: Path) -> Path:
+    try:
+        make_output_folder(folder)
+    except OSError as error:
+        raise SimulationError(f"folder {folder}: cannot be created: {error.strerror}") from error
+    except OutputError as error:
+        raise SimulationError(f"folder {error}") from error
+    return folder

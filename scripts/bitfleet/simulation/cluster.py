@@ -19,7 +19,7 @@ import dask
 import distributed
 from distributed.scheduler import KilledWorker
 
-from bitfleet.simulation.inputs import software
+from bitfleet.provisioning.machine import software
 from bitfleet.simulation.setup import SimulationError
 
 CONNECT_S: Final = 10

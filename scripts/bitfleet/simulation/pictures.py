@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
@@ -94,6 +95,14 @@ def _idx_test(folder: Path, train: Dataset) -> Dataset | None:
     if len(pictures_NCHW) != len(labels_N) or labels_N.max() >= len(train.class_names):
         raise DataError(f"{labels}: expected {len(pictures_NCHW)} labels below {len(train.class_names)}")
     return Dataset(pictures_NCHW, labels_N, train.class_names)
+
+
+def digest_of(*sets: Dataset) -> str:
+    whole = sha256()
+    for each in sets:
+        whole.update(each.pictures_NCHW.tobytes())
+        whole.update(each.labels_N.tobytes())
+    return whole.hexdigest()
 
 
 def has_colour(source: str) -> bool:

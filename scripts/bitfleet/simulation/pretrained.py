@@ -18,6 +18,7 @@ import numpy as np
 from bitfleet.aggregator import config
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.presets import PRESETS
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.aggregator.merge.robust import Merging
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -42,18 +43,15 @@ from bitfleet.protocol.plugins import codec_stages
 from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource, Offer
 from bitfleet.protocol.wire.tasks import TaskKind, is_tuning, kind_of
 from bitfleet.simulation import checkpoint
-from bitfleet.simulation.clients import is_own
-from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.evaluation import Marks
 from bitfleet.simulation.fine_tuning import Fleet, settings_of, title_of
-from bitfleet.simulation.fleet_log import FleetResult
-from bitfleet.simulation.local.in_process import Aggregator, answer, compute
-from bitfleet.simulation.local.stand_in import BIRTH, key_of
+from bitfleet.simulation.local.in_process import BIRTH, Aggregator, answer, compute, key_of
 from bitfleet.simulation.local.steps import Steps
-from bitfleet.simulation.method_copies import CodecState
-from bitfleet.simulation.partition import describe_test, gather
+from bitfleet.simulation.own_methods import CodecState
+from bitfleet.simulation.partition import describe_test, gather, is_own_partition
 from bitfleet.simulation.pool import Workers
 from bitfleet.simulation.setup import Setup, SimulationError
+from bitfleet.simulation.summary import FleetResult
 
 FLEET: Final = "simulation"
 SOURCE: Final = bytes(32)
@@ -112,7 +110,7 @@ def _aggregator(setup: Setup, names: tuple[str, ...], folder: Path) -> Aggregato
         of_job["training_passes"] = setup.training_passes
     if setup.once:
         of_job["training_share"] = 1.0
-    if setup.once or is_own(setup.partition):  # a device that the fleet leaves out must not block the others
+    if setup.once or is_own_partition(setup.partition):  # a device that the fleet leaves out must not block the others
         of_job |= {"min_devices": max(1, Merging.parse(setup.merge).least), "gather_s": 0.0}
     has_doubtful_names = any(is_unsorted(name) or is_ambiguous(name) for name in names)
     if list(names) != sorted(names) or has_doubtful_names:  # the fleet would reorder or omit them

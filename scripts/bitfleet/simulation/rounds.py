@@ -11,35 +11,126 @@ Training continues from the merged model. Evaluation uses a copy that the same d
 fleet's last round does.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
+from hashlib import sha256
 from typing import Final
 
 import numpy as np
 
 from bitfleet.aggregator.merge import optimizers
-from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.planner.bits.choice import MergedRound
-from bitfleet.aggregator.planner.bits.policy import BudgetError, spreads_of_model
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.models.base_models import next_step, offered_steps
+from bitfleet.aggregator.planner.bits.choice import CHANNEL, MergedRound, NextRound, choose_rates
+from bitfleet.aggregator.planner.bits.policy import BudgetError, Downlink, Rates, Spreads, side_bytes, spreads_of_model
+from bitfleet.aggregator.planner.bits.rates import Fixed, policy
 from bitfleet.aggregator.rounds.merging import announced_steps, with_derived_profiles
 from bitfleet.export.errors import ExportError
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.costs.traffic import FARTHEST_KM, NEAREST_KM
+from bitfleet.protocol.model.base_model import cheapest, length
 from bitfleet.protocol.model.method import Method
-from bitfleet.protocol.model.precision import MAX_PROFILES, Precision
+from bitfleet.protocol.model.precision import MAX_PROFILES, Precision, join
+from bitfleet.protocol.wire.messages import Step
 from bitfleet.simulation import evaluation
-from bitfleet.simulation.checkpoint import ResidualFolder, State
-from bitfleet.simulation.device import Order
-from bitfleet.simulation.downlink import calibration_base, send_base
-from bitfleet.simulation.group import Answer, Report, merged
-from bitfleet.simulation.group import learn as learn_together
-from bitfleet.simulation.group import measure as measure_together
+from bitfleet.simulation.checkpoint import Chain, ResidualFolder, State
+from bitfleet.simulation.device import Answer, Order, Report, learn_together, measure_together, merged
+from bitfleet.simulation.partition import gather
 from bitfleet.simulation.pool import Workers
-from bitfleet.simulation.rates import decide, radio_mj
-from bitfleet.simulation.seeds import generator
-from bitfleet.simulation.setup import Setup, SimulationError
+from bitfleet.simulation.setup import Setup, SimulationError, generator, seed_of
+
+# --- The base model: the bytes that each device downloads, and what it then trains from ---
+
+
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """Downlink bytes: the part that all devices of a round need, and each device's total including that part."""
+
+    common_bytes: int
+    by_device: Mapping[int, int]
+
+    @property
+    def total_bytes(self) -> int:
+        return sum(self.by_device.values())
+
+
+def send_base(
+    setup: Setup, way: str, model: GlobalModel, chain: Chain, number: int, devices: Sequence[int]
+) -> tuple[bytes, Chain, Fetched]:
+    """The base model of round `number`, the chain after it, and the bytes that `devices` download."""
+    downlink = Downlink.parse(way)
+    seed = _base_seed(setup, setup.precisions, number)
+    if not downlink.by_steps:
+        base = base_payload(model, setup.precisions, str(downlink.recipe), seed)
+        return base, chain, Fetched(len(base), dict.fromkeys(devices, len(base)))
+    payload, state = next_step(model, setup.precisions, chain.state or None, downlink.recipe, seed)
+    before = sha256(chain.state).digest() if chain.state else b""
+    name = sha256(state).digest()
+    steps = offered_steps([*chain.steps, Step(before, sha256(payload).digest(), len(payload))], len(state))
+    fetched = {}
+    for device in devices:
+        missed = cheapest(steps, name, len(state), {chain.held.get(device, b"")})
+        fetched[device] = len(state) if missed is None else length(missed)
+    held = {**chain.held, **dict.fromkeys(devices, name)}
+    return state, Chain(state, steps, held), Fetched(len(payload), fetched)
+
+
+def _calibration_base(setup: Setup, model: GlobalModel, precisions: Sequence[Precision], number: int) -> bytes:
+    """The base model of a calibration."""
+    recipe = str(setup.job.downlink_for(setup.calibration_round).recipe)
+    return base_payload(model, precisions, recipe, _base_seed(setup, precisions, number))
+
+
+def _base_seed(setup: Setup, precisions: Sequence[Precision], number: int) -> int:
+    return seed_of(setup.seed, number, f"base {join(precisions)}")
+
+
+# --- The radio cell: what the rate policy sees of it, and the energy of each round ---
+# The run's seed determines how far away the devices are. Updates are sent one by one. Data that all devices of a round
+# need is broadcast once, at the rate of the farthest device. Data that a device missed earlier is sent only to it.
+
+
+def _choose_rates(setup: Setup, past: Sequence[MergedRound], weights: Spreads, devices: Sequence[int]) -> Rates:
+    """Choose the encodings of the next round. Raises BudgetError if none fits the budget."""
+    chosen = policy(setup.rates, setup.recipe, setup.downlink)
+    if isinstance(chosen, Fixed):  # needs no inputs, so this process need not load the pictures
+        return chosen.every(len(devices))
+    fleet_km = _distances_km(setup)
+    parts = gather(setup).parts
+    upcoming = NextRound(
+        weights,
+        samples=[len(parts[device]) for device in devices],
+        distances_km=[fleet_km[device] for device in devices],
+        fleet_km=fleet_km,
+        rounds_left=setup.rounds - len(past),
+        side_bytes=side_bytes(setup.network, join(setup.precisions), 0),
+    )
+    spent_mj = sum(each.up_mj for each in past) + sum(each.down_mj for each in past)
+    return choose_rates(chosen, past, upcoming, spent_mj)
+
+
+def _distances_km(setup: Setup) -> list[float]:
+    drawn = generator(setup.seed, 0, "distances").uniform(NEAREST_KM, FARTHEST_KM, setup.devices)
+    return [float(distance) for distance in drawn]
+
+
+def _radio_mj(setup: Setup, sent_bytes: Mapping[int, int], fetched: Fetched) -> tuple[float, float]:
+    """Return the radio energy of one round, for the uplink and the downlink."""
+    fleet_km = _distances_km(setup)
+    up = sum(CHANNEL.up_mj(count, fleet_km[device]) for device, count in sent_bytes.items())
+    down = CHANNEL.down_mj(fetched.common_bytes, [fleet_km[device] for device in sent_bytes])
+    alone = (
+        CHANNEL.down_mj(count - fetched.common_bytes, [fleet_km[device]])
+        for device, count in fetched.by_device.items()
+        if count > fetched.common_bytes
+    )
+    return up, down + sum(alone)
+
+
+# --- Training and evaluation ---
 
 GROUPS_PER_WORKER: Final = 4
 MAX_GROUP_SIZE: Final = 50
@@ -57,7 +148,7 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
     devices = sampled(setup, number)
     weights = spreads_of_model(state.model.network, state.model.shared)
     try:
-        rates = decide(setup, state.past, weights, devices)
+        rates = _choose_rates(setup, state.past, weights, devices)
     except BudgetError as error:
         raise SimulationError(f"round {number}: {error}") from error
     base, chain, fetched = send_base(setup, rates.down, state.model, state.chain, number, devices)
@@ -82,7 +173,7 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
         model = with_derived_profiles(model, setup.precisions)
     sent_bytes = {report.device: report.payload_bytes for report in reports}
     loss = _loss(reports, state.loss)
-    this_round = MergedRound(rates, weights, reach.mean, loss, *radio_mj(setup, sent_bytes, fetched))
+    this_round = MergedRound(rates, weights, reach.mean, loss, *_radio_mj(setup, sent_bytes, fetched))
     return replace(
         state,
         model=model,
@@ -146,7 +237,7 @@ def calibrated(setup: Setup, model: GlobalModel, number: int, pool: Workers) -> 
     for fresh in (False, True):
         orders = [Order(setup, number, index, b"", fresh, pool.processor) for index in sampled(setup, number)]
         for part in _parts([each for each in wanted if is_fresh[each] is fresh]):
-            shared = pool.share(calibration_base(setup, model, part, number))
+            shared = pool.share(_calibration_base(setup, model, part, number))
             answers += [pool.submit(measure_together, shared, group) for group in _groups(orders, pool.workers)]
     measured, _, reports = merged(setup, model, answers, number)
     for precision in wanted:  # a precision that no device could calibrate is evaluated as it is

@@ -34,11 +34,10 @@ from bitfleet.protocol.model.rungs import parse_rung, precision_of
 from bitfleet.provisioning.machine import describe_machine, installed_versions
 from bitfleet.provisioning.source import commit
 from bitfleet.simulation import pretrained, rounds
-from bitfleet.simulation.arguments import create_folder
-from bitfleet.simulation.checkpoint import CheckpointFolder, State
+from bitfleet.simulation.checkpoint import CheckpointFolder, State, create_folder
 from bitfleet.simulation.evaluation import arithmetic_of
 from bitfleet.simulation.local.steps import Steps
-from bitfleet.simulation.method_copies import RunMethods, run_methods
+from bitfleet.simulation.own_methods import RunMethods, run_methods
 from bitfleet.simulation.partition import describe_test, device_accuracies
 from bitfleet.simulation.pool import NoWorkers, WorkerPool, Workers
 from bitfleet.simulation.setup import POOLED, Interrupted, Outcome, Setup, SimulationError

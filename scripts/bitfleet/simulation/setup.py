@@ -11,7 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum
 from functools import lru_cache
+from hashlib import sha256
+from statistics import mean
 from typing import Any, Final, Self
+
+import numpy as np
 
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.private import Private
@@ -27,6 +31,21 @@ from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import Precision, parse_several
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.simulation.attack import Attack
+
+# --- Random numbers ---
+# They depend on a run's seed, the round and a purpose, and on nothing else. Methods, recipes and precisions are left
+# out on purpose: runs of one seed have the same partition, the same sampled devices and the same order of pictures, so
+# only the change under test makes a difference.
+
+
+def seed_of(seed: int, number: int, purpose: str) -> int:
+    """The seed for one purpose in round `number` (0: before the first)."""
+    return int.from_bytes(sha256(f"{seed}/{number}/{purpose}".encode()).digest()[:8]) >> 1
+
+
+def generator(seed: int, number: int, purpose: str) -> np.random.Generator:
+    return np.random.default_rng(seed_of(seed, number, purpose))
+
 
 POOLED: Final = -1
 _ADDED_LATER: Final = frozenset(
@@ -148,7 +167,7 @@ class Setup:
         attack = Attack.parse(self.attack)
         if not attack.kind:
             return attack
-        return attack if device in attack.attackers(self.seed, self.devices) else Attack()
+        return attack if device in attackers(attack.share, self.seed, self.devices) else Attack()
 
     @property
     def precisions(self) -> tuple[Precision, ...]:
@@ -205,6 +224,18 @@ class Outcome:
         setup = dict(values.pop("setup"))
         setup["evaluate"] = tuple(setup["evaluate"])
         return cls(Setup(**setup), **values)
+
+
+def bits_per_parameter(setup: Setup, round_bytes: Sequence[int]) -> float:
+    """Mean bits on the wire for each of the model's parameters, everything included, per device and round."""
+    return 8 * mean(round_bytes) / (setup.sampled * networks.parse(setup.network).parameters)
+
+
+@lru_cache(maxsize=16)
+def attackers(share: float, seed: int, devices: int) -> frozenset[int]:
+    """The devices that attack in a run of this seed."""
+    order = generator(seed, 0, "attackers").permutation(devices)
+    return frozenset(order[: int(share * devices + 1e-9)].tolist())
 
 
 def _checked(name: str, value: str, parse: Callable[[str], object]) -> None:

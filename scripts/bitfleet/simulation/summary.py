@@ -1,15 +1,21 @@
 """What a system has achieved and cost in all, at one precision."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import hypot, sqrt
 from statistics import fmean, stdev
-from typing import Final, TypedDict
+from typing import ClassVar, Final, TypedDict
+
+from pydantic import ConfigDict
 
 from bitfleet.aggregator.api.round_results import RoundResult
 from bitfleet.protocol.costs.energy import MJ_PER_J
 
 Z_95: Final = 1.96
+ALONE: Final = "each client alone"
+TOGETHER: Final = "all data in one place"
+PLAIN: Final = "plain averaging"
+DEFAULT: Final = "default"
 
 
 @dataclass(frozen=True)
@@ -56,6 +62,18 @@ class ClientResult:
     test_pictures: int
     accuracy: float | None
     own_accuracy: float | None = None
+
+
+@dataclass(frozen=True)
+class FleetResult:
+    """A finished fleet. `files` has the ONNX file of each rung, and `own_accuracy` a value for each device."""
+
+    __pydantic_config__: ClassVar = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+    rounds: list[RoundResult]
+    summary: list[SystemResult]
+    files: dict[str, bytes]
+    own_accuracy: dict[str, list[float | None]] = field(default_factory=dict)
 
 
 class Totals(TypedDict):

@@ -19,8 +19,8 @@ from evidence import Figure, measured
 from bench.budget_poor import MAX_RATIO, is_fine_tuned
 from bench.budget_rungs import NAMES, QUICK, pictures_by_device
 from bench.harness import console, scratch
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.edge.training.process import _NORMAL_PRIORITY
-from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.local.photo_fleet import Json, PhotoFleet, Photographs
 
 SLOW: Final = NAMES[0]

@@ -45,6 +45,7 @@ from playwright.sync_api import sync_playwright
 
 from bench import camera_trail, video
 from bench.harness import finish, limited, options, progress, scratch
+from bitfleet.camera_network import new_network
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.edge.camera.classifier import Classifier, Labelled, fit
 from bitfleet.edge.camera.learning import Learner
@@ -55,7 +56,6 @@ from bitfleet.edge.camera.similarity import appearance, groups
 from bitfleet.edge.camera.smoothing import WINDOW, Smoother
 from bitfleet.edge.camera.watching import SIDE, Watcher
 from bitfleet.edge.settings.camera import WHOLE
-from bitfleet.learning import new_network
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.classifier.feature_sums import FOLDS
 from bitfleet.protocol.classifier.held_out import HeldOut

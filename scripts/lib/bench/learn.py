@@ -21,9 +21,9 @@ from evidence import Figure, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, progress, scratch, timed
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.local.photo_fleet import Photographs, found_in
 
 FEW: Final = 8

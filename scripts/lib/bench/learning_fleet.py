@@ -20,6 +20,7 @@ from bench.learning_pictures import deal, score
 from bench.learning_runs import Outcome, Run, Score
 from bitfleet.aggregator import config
 from bitfleet.aggregator.jobs.pretrained import cache
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.scheduler.tasks import terms_of
@@ -37,7 +38,6 @@ from bitfleet.protocol.classifier.gain import SCORE_SPREAD
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Offer
 from bitfleet.protocol.wire.tasks import is_tuning, update_architecture
 from bitfleet.provisioning import source
-from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.fine_tuning import Fleet
 from bitfleet.simulation.local.in_process import Aggregator
 from bitfleet.simulation.local.lone_device import LoneDevice

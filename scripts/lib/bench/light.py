@@ -44,7 +44,7 @@ from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.simulation.local.processes import AggregatorApi, Child, Children
 from bitfleet.simulation.partition import parts_of
-from bitfleet.simulation.seeds import seed_of
+from bitfleet.simulation.setup import seed_of
 
 NETWORK: Final = "cnn4:width=1,input=1x28x28,classes=10"
 AGENT_NETWORK: Final = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"

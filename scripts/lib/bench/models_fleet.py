@@ -7,9 +7,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bitfleet.aggregator import config
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.learning import birth_of
-from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.local.in_process import Aggregator
 from bitfleet.simulation.local.lone_device import LoneDevice
 

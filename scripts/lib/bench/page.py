@@ -52,8 +52,8 @@ from bitfleet.aggregator.storage.tables import (
 )
 from bitfleet.common.installation import installed_version
 from bitfleet.protocol.wire.messages import TELEMETRY_S
+from bitfleet.simulation.local.in_process import BIRTH, PRECISIONS
 from bitfleet.simulation.local.processes import AggregatorApi, ProcessFleet, cpu_s
-from bitfleet.simulation.local.stand_in import BIRTH, PRECISIONS
 
 MAX_SHOWN_S: Final = at_most(1)
 MAX_CORE_PERCENT: Final = at_most(5)

@@ -32,7 +32,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.provisioning.package.extension import in_checkout
+from bitfleet.provisioning.source import in_checkout
 from bitfleet.simulation.runner import forget, run
 from bitfleet.simulation.setup import Outcome, Setup
 

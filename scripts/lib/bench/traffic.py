@@ -24,10 +24,10 @@ from bench.harness import console, finish, limited, options, scratch
 from bench.learning_fleet import METERED_MB
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 from bench.traffic_kinds import Kind, Traffic
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.model import load
 from bitfleet.protocol.wire.messages import Offer
-from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.local.photo_fleet import found_in
 
 DEVICES: Final = ("first", "second", "third")

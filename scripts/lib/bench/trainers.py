@@ -20,11 +20,11 @@ from bench.harness import console, finish, options, scratch
 from bench.learning_figures import paired
 from bench.learning_pictures import photographs_of, score
 from bench.learning_runs import Run
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.aggregator.storage.tables import RoundCode
 from bitfleet.edge.settings.config import ENGINE, TORCH_DEVICES, read_config
 from bitfleet.edge.training.preference import Outcome, last_choice
 from bitfleet.model import Model
-from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.local.photo_fleet import TRAINING_S, Json, PhotoFleet
 
 PIXELS: Final = 96

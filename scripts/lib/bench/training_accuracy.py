@@ -26,7 +26,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode, read
 from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.precision import parse_several
-from bitfleet.simulation.seeds import seed_of
+from bitfleet.simulation.setup import seed_of
 
 DEVICES: Final = 2
 PICTURES: Final = 160

@@ -31,6 +31,7 @@ from sqlalchemy import select
 from bitfleet.aggregator.context import ignore
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.camera_network import new_network
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.agent.pictures import FolderWatch, OwnPictures
 from bitfleet.edge.inference.classifier.feature_cache import cache_in
@@ -38,7 +39,6 @@ from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.training.process import FeaturesRequest
-from bitfleet.learning import new_network
 from bitfleet.protocol.classifier import feature_sums, held_out, ridge
 from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.wire.messages import Answers, Birth

@@ -10,9 +10,9 @@ from typing import Final
 
 from bench.harness import console
 
-from bitfleet.provisioning.image.debian_archive import RELEASE, Archive, mirror
+from bitfleet.provisioning.image.build import RELEASE, Archive, own_mirror
 from bitfleet.provisioning.package import slot
-from bitfleet.provisioning.package.wheels import PYTHON, TARGETS
+from bitfleet.provisioning.package.libraries import PYTHON, TARGETS
 from bitfleet.provisioning.source import ROOT
 
 BOARDS: Final = ROOT / ".boards"
@@ -40,7 +40,7 @@ def _unpack() -> None:
     shutil.rmtree(BOARDS, ignore_errors=True)
     (BOARDS / "root" / "usr" / "lib").mkdir(parents=True)
     (BOARDS / "root" / "lib").symlink_to("usr/lib")
-    archive = Archive(BOARDS / "apt", "arm64", [f"deb {mirror()} {RELEASE} main"])
+    archive = Archive(BOARDS / "apt", "arm64", [f"deb {own_mirror()} {RELEASE} main"])
     archive.update()
     for package in archive.fetch(*DEBS):
         output_of("dpkg-deb", "-x", str(archive.packages / package), str(BOARDS / "root"))

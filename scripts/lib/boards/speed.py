@@ -14,7 +14,7 @@ from typing import Final
 
 from evidence import Figure, measured
 
-from bitfleet.provisioning.package.extension import QUANTIZED, flags, sources
+from bitfleet.provisioning.package.slot import QUANTIZED, extension_flags, extension_sources
 
 COMPILER: Final = "aarch64-linux-gnu-gcc"
 LIKE_A76: Final = "neoverse-n1"
@@ -37,7 +37,9 @@ def figures() -> Iterator[Figure]:
         sys.exit(f"--speed needs {COMPILER}: on Debian, apt-get install gcc-aarch64-linux-gnu")
     usual = loops(assembly(Path(__file__).with_name("int8.c")))
     neon, dot = (
-        loops(assembly(path, *flags(QUANTIZED))) for path in sources(QUANTIZED) if path.name in {"neon.c", "dot.c"}
+        loops(assembly(path, *extension_flags(QUANTIZED)))
+        for path in extension_sources(QUANTIZED)
+        if path.name in {"neon.c", "dot.c"}
     )
     for processor in PROCESSORS:
         looked_up = speed(neon, "tbl", LOOKED_UP, processor)

@@ -10,7 +10,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import trained_owners
 from bitfleet.protocol.model.architecture import Layer
 from bitfleet.protocol.model.method import Method
-from bitfleet.provisioning.package.extension import ENGINE, flags, sources
+from bitfleet.provisioning.package.slot import ENGINE, extension_flags, extension_sources
 from boards.speed import assembly, count, cycles, loops
 
 HERTZ: Final = {"cortex-a53": 1.0e9, "cortex-a72": 1.8e9, "cortex-a76": 2.4e9}
@@ -23,8 +23,8 @@ PHOTOGRAPHS: Final = "resnet18:width=1,stem=7x7,input=3x224x224,classes=10"
 
 
 def figures() -> Iterator[Figure]:
-    (source,) = (path for path in sources(ENGINE) if path.stem == "baseline")
-    text = assembly(source, *flags(ENGINE))
+    (source,) = (path for path in extension_sources(ENGINE) if path.stem == "baseline")
+    text = assembly(source, *extension_flags(ENGINE))
     function = text[text.index("\nmultiply") :].partition("\t.size\t")[0]
     innermost = [loop for loop in loops(function) if not count(loop, "st")]
     loop = max(innermost, key=lambda each: count(each, "fmla"))

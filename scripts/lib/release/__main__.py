@@ -23,9 +23,9 @@ from bitfleet.common.os_errors import describe
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.provisioning import source
 from bitfleet.provisioning.package import bundle, debian, slot
-from bitfleet.provisioning.package.extension import OLDEST_GLIBC
-from bitfleet.provisioning.package.release_key import read_private
-from bitfleet.provisioning.package.wheels import NEWEST_GLIBC, TARGETS, PackageError, Target
+from bitfleet.provisioning.package.bundle import read_private
+from bitfleet.provisioning.package.libraries import NEWEST_GLIBC, TARGETS, PackageError, Target
+from bitfleet.provisioning.package.slot import OLDEST_GLIBC
 from bitfleet.provisioning.source import ROOT
 from release import app, documents, fleet, programs, wheel
 from release.containers import private_network
@@ -124,7 +124,7 @@ class Release:
         slot.build(contents, target)
         paths = {
             "deb": debian.build(contents, target, self.folder, self.key.public),
-            "bundle": bundle.build(contents, target, self.folder, self.key),
+            "bundle": bundle.build_bundle(contents, target, self.folder, self.key),
         }
         for path in paths.values():
             self._built(path, contents)

@@ -17,7 +17,6 @@ BUILT_WITH: Final = (
     "protocol/errors.py",
     "scripts/deploy/container",
     "scripts/bitfleet/provisioning/package/libraries.py",
-    "scripts/bitfleet/provisioning/package/wheels.py",
     "scripts/bitfleet/provisioning/package/locks",
 )
 

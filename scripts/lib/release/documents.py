@@ -15,7 +15,7 @@ from packaging.utils import canonicalize_name
 
 from bitfleet.protocol.wire.release import release_of
 from bitfleet.protocol.wire.signing import SigningKey
-from bitfleet.provisioning.package.wheels import PackageError
+from bitfleet.provisioning.package.libraries import PackageError
 from release.programs import run
 
 CHECKSUMS: Final = "SHA256SUMS"

@@ -16,7 +16,7 @@ from bitfleet.export.weights import Weights, weights_file
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.provisioning.package.wheels import PackageError
+from bitfleet.provisioning.package.libraries import PackageError
 from release.containers import Container, Running
 from release.images import Image
 

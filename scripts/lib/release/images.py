@@ -14,8 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from bitfleet.provisioning.image.debian_archive import RELEASE
-from bitfleet.provisioning.package.wheels import TARGETS, Target, pip_settings
+from bitfleet.provisioning.image.build import RELEASE
+from bitfleet.provisioning.package.libraries import TARGETS, Target, pip_settings
 from bitfleet.provisioning.source import ROOT
 from release.programs import run
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet.provisioning import machine
-from bitfleet.provisioning.package.wheels import PackageError, Target
+from bitfleet.provisioning.package.libraries import PackageError, Target
 
 PACKAGES: Final = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "bwrap": "bubblewrap", "ip": "iproute2"}
 """Debian's packages, by program."""

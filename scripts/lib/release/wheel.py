@@ -11,9 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bitfleet.export.source_version import INSTALLED
-from bitfleet.provisioning.package.extension import OLDEST_GLIBC, modules
-from bitfleet.provisioning.package.slot import compile_for
-from bitfleet.provisioning.package.wheels import Target
+from bitfleet.provisioning.package.libraries import Target
+from bitfleet.provisioning.package.slot import OLDEST_GLIBC, compile_for, extension_modules
 from bitfleet.provisioning.source import ROOT, copy_source, made_at
 from release.programs import run
 
@@ -30,7 +29,7 @@ def build(target: Target, version: str, output: Path) -> Path:
         run(sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", name, source, env=environment)
         with zipfile.ZipFile(next(Path(name).glob("*.whl"))) as plain:
             plain.extractall(site)
-        for module in modules():
+        for module in extension_modules():
             compile_for(site, target, module)
         tag = f"cp311-abi3-manylinux_2_{OLDEST_GLIBC}_{target.machine}"
         path = output / f"bitfleet-{version}-{tag}.whl"

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from bitfleet.common.terminal import shown
-from bitfleet.provisioning.package.extension import in_checkout
+from bitfleet.provisioning.source import in_checkout
 from bitfleet.simulation.checkpoint import CheckpointFolder
 from bitfleet.simulation.pool import WorkerPool
 from bitfleet.simulation.runner import final_model

@@ -13,8 +13,7 @@ from typing import Any, Protocol
 
 from evidence import Bound, Figure, at_least, averaged, measured
 
-from bitfleet.simulation.report import bits_per_parameter
-from bitfleet.simulation.setup import Outcome
+from bitfleet.simulation.setup import Outcome, bits_per_parameter
 from reproduce.results import Cell, Results
 
 Numbers = Callable[[Results], Sequence[float]]

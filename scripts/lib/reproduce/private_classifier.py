@@ -26,7 +26,7 @@ from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32, Float32
 from bitfleet.protocol.privacy import votes
 from bitfleet.simulation.partition import load_both
-from bitfleet.simulation.seeds import generator
+from bitfleet.simulation.setup import generator
 
 NETWORK: Final = "cnn4:width=0.5,input=1x28x28,classes=10,norm=group"
 PUBLIC: Final = 10_000

@@ -37,7 +37,7 @@ from bitfleet.protocol.wire.messages import (
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.tasks import update_architecture
 from bitfleet.protocol.wire.topics import Topics
-from bitfleet.simulation.local.stand_in import BIRTH, StandIn, manifest_of
+from bitfleet.simulation.local.in_process import BIRTH, StandIn, manifest_of
 from virtual.ledger import Ledger
 
 REPEAT_AFTER_S: Final = 2.0

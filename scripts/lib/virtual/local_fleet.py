@@ -20,8 +20,8 @@ from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.aggregator.transport.mqtt.broker import AGGREGATOR_URL
+from bitfleet.simulation.local.in_process import key_of
 from bitfleet.simulation.local.processes import NOTHING, Child, ProcessFleet
-from bitfleet.simulation.local.stand_in import key_of
 from virtual.agent import name_of
 from virtual.crowd import Plan
 

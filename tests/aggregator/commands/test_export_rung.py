@@ -30,7 +30,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.confidence import file_without_centres
 from bitfleet.protocol.errors import ExpectedError
 from bitfleet.protocol.model.precision import FP32
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH
 
 RUNGS = ["W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W1A4@96"]
 

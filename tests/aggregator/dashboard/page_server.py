@@ -40,7 +40,7 @@ from bitfleet.aggregator.storage.tables import (
     Update,
 )
 from bitfleet.protocol.wire.messages import Answers, Birth
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH
 
 NAMES = [
     f"{place}-{number}" for place in ("pi-kitchen", "pi-hall", "jetson-yard", "cam-gate") for number in range(1, 7)

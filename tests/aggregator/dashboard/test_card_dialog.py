@@ -18,7 +18,7 @@ from support.servers.programs import needs
 from bitfleet.edge.agent.agent_update import read_key
 from bitfleet.edge.camera.page.keys import digest_of
 from bitfleet.edge.system.first_boot import BootFile
-from bitfleet.provisioning.package.release_key import read_private
+from bitfleet.provisioning.package.bundle import read_private
 
 pytestmark = pytest.mark.processes
 ADDRESS = "https://10.0.2.2:8700"

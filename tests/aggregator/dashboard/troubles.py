@@ -18,7 +18,7 @@ from bitfleet.aggregator.storage.tables import (
     Update,
 )
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, Fault, Status, Telemetry
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH
 
 FAULTS = {
     "no-compiler": Fault("kernels", "fewer bits save no time"),

@@ -15,7 +15,7 @@ from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
 from bitfleet.protocol.plugins import Kind
 from bitfleet.protocol.wire.messages import Outcome
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH
 
 CODECS = (*BIRTH.codecs, "plugin:mine")
 SETTINGS = {Kind.CODEC: "recipe", Kind.MERGE_RULE: "merge", Kind.BIT_POLICY: "rates"}

@@ -9,7 +9,7 @@ from support.servers.programs import needs
 
 from bitfleet.edge.training.engine import _kernels
 from bitfleet.edge.training.engine.workspace import Values, Workspace, room_for
-from bitfleet.provisioning.package.extension import ENGINE, flags, sources
+from bitfleet.provisioning.package.slot import ENGINE, extension_flags, extension_sources
 from bitfleet.provisioning.source import ROOT
 
 SANITIZED = ["-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
@@ -19,8 +19,8 @@ HAS_AVX = FASTEST.startswith("avx")
 
 
 def built(folder: Path, compiler: str, kernels: str, *more: str) -> Path:
-    used = [path for path in sources(ENGINE) if path.stem in {"threads", kernels}]
-    command = [needs(compiler), *flags(ENGINE), "-Wall", "-Wextra", "-Werror", f"-DKERNELS={kernels}_kernels"]
+    used = [path for path in extension_sources(ENGINE) if path.stem in {"threads", kernels}]
+    command = [needs(compiler), *extension_flags(ENGINE), "-Wall", "-Wextra", "-Werror", f"-DKERNELS={kernels}_kernels"]
     command += [f"-I{used[0].parent}", f"-I{ROOT / 'tests/protocol/operators'}"]
     checker = Path(__file__).with_name("check_engine.c")
     subprocess.run([*command, "-O1", "-c", "-o", folder / "check.o", checker], check=True, timeout=120)

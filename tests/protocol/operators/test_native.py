@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.servers.programs import needs
 
-from bitfleet.provisioning.package.extension import BINARY, QUANTIZED, flags, sources
+from bitfleet.provisioning.package.slot import BINARY, QUANTIZED, extension_flags, extension_sources
 
 pytestmark = pytest.mark.processes
 HERE = Path(__file__).parent
@@ -25,12 +25,12 @@ Build = Callable[..., Path]
 def build(request: pytest.FixtureRequest, tmp_path: Path) -> Build:
     """Compiles a library's kernels together with the program that checks them."""
     library: str = request.param
-    kernels = [path for path in sources(library) if path.name not in BINDINGS]
+    kernels = [path for path in extension_sources(library) if path.name not in BINDINGS]
     checker = HERE / f"check{library.rpartition('.')[2]}.c"
 
     def compile_with(compiler: str, *more: str) -> Path:
         program, checked = tmp_path / "check", tmp_path / "check.o"
-        command = [needs(compiler), *flags(library), "-Wall", "-Wextra", "-Werror", f"-I{kernels[0].parent}"]
+        command = [needs(compiler), *extension_flags(library), "-Wall", "-Wextra", "-Werror", f"-I{kernels[0].parent}"]
         # The checker needs no sanitizer, and at -O2 gcc would take ten seconds to compile it for ARM.
         subprocess.run([*command, "-O1", "-c", "-o", checked, checker], check=True, timeout=120)
         subprocess.run([*command, *more, "-o", program, checked, *kernels, "-lm"], check=True, timeout=120)

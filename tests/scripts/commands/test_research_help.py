@@ -3,10 +3,10 @@
 import pytest
 
 from bitfleet import cli
-from bitfleet.commands import research
-from bitfleet.commands.research import RESEARCH
+from bitfleet.commands import table
+from bitfleet.commands.table import RESEARCH
 
-WORDS = {"": "compare simulate", **research._VERBS, **research._OPTIONS}
+WORDS = {"": "compare simulate", **table._RESEARCH_VERBS, **table._RESEARCH_OPTIONS}
 
 
 @pytest.mark.scenario

@@ -13,12 +13,11 @@ from support.inputs.photographs import photographs
 
 import bitfleet
 from bitfleet.aggregator.jobs.pretrained.network import Repository, Unreachable
-from bitfleet.commands import best_model
 from bitfleet.commands.learn import learn
 from bitfleet.export.weights import Weights, weights_file
 from bitfleet.learning import search as search_module
-from bitfleet.learning.search_costs import SearchCosts
-from bitfleet.learning.search_rules import choose_result, worth_fine_tuning
+from bitfleet.learning.attempt import choose_result, worth_fine_tuning
+from bitfleet.learning.search import SearchCosts
 from bitfleet.model import Measurement, NetworkResult
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32
@@ -147,7 +146,7 @@ def test_what_cannot_be_done_is_rejected(options, message) -> None:
 @pytest.mark.scenario
 @pytest.mark.parametrize("has_user", [False, True])
 def test_the_command_leads_to_the_search(has_user, tmp_path, monkeypatch, capsys) -> None:
-    monkeypatch.setattr(best_model, "_has_user", lambda: has_user)
+    monkeypatch.setattr("bitfleet.commands.learn._has_user", lambda: has_user)
     monkeypatch.setattr("sys.stdin", StringIO("y\n"))
     learn(Path("five"), out=tmp_path / "my model.onnx", board="pi5", network="mobilenetv2")
     said = " ".join(capsys.readouterr().out.split())

@@ -15,9 +15,8 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.export.card import card
 from bitfleet.export.read_back import exported_facts
 from bitfleet.learning import birth_of
-from bitfleet.learning.fleets import fleet_settings
 from bitfleet.protocol.classifier.metadata import facts_in
-from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.in_process import Aggregator, fleet_settings
 from bitfleet.simulation.local.lone_device import LoneDevice
 
 pytestmark = pytest.mark.scenario

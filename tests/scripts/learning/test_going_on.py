@@ -29,26 +29,23 @@ from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.rounds.kinds import tune
 from bitfleet.aggregator.storage.tables import Device, Export
-from bitfleet.commands.learn import learn
-from bitfleet.commands.model_file import ModelFile
+from bitfleet.commands.learn import ModelFile, learn
 from bitfleet.common.files.tar import tarfile
 from bitfleet.edge.agent.birth import abilities
 from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.training.engine import trainer
 from bitfleet.export.read_back import exported_facts
 from bitfleet.export.writer import attach_metadata
-from bitfleet.learning import birth_of, task_costs
+from bitfleet.learning import birth_of, rung_maker
 from bitfleet.learning import search as search_module
-from bitfleet.learning.fleets import fleet_settings
 from bitfleet.model import Model
 from bitfleet.protocol.classifier.linear import LinearClassifier
 from bitfleet.protocol.classifier.metadata import LearnedFrom
 from bitfleet.protocol.classifier.regions import noise_pictures
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of
-from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.in_process import BIRTH, Aggregator, fleet_settings
 from bitfleet.simulation.local.lone_device import LoneDevice
 from bitfleet.simulation.local.photo_fleet import link
-from bitfleet.simulation.local.stand_in import BIRTH
 
 pytestmark = pytest.mark.scenario
 KINDS = ("flower", "pagoda", "person")
@@ -366,7 +363,7 @@ def test_ctrl_c_keeps_the_first_run_of_a_fine_tuning(home, work, tmp_path, monke
     monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # random weights gain by chance
     monkeypatch.setattr(tune, "_divergence", lambda *_: "")
     monkeypatch.setattr(runs, "usual_passes", lambda *_: 16)
-    monkeypatch.setattr(task_costs, "_LEAST_ROUND_S", 0.0)
+    monkeypatch.setattr(rung_maker, "_LEAST_ROUND_S", 0.0)
     steps = []
 
     def interrupt(step: str, _) -> None:

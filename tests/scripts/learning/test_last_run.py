@@ -10,7 +10,7 @@ from bitfleet.aggregator.planner.versions.candidates import Outcome
 from bitfleet.edge.training import session
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.learning import last_run
-from bitfleet.learning.search_costs import SearchCosts
+from bitfleet.learning.search import SearchCosts
 from bitfleet.protocol.operators import onnx_file
 from bitfleet.simulation.local.lone_device import LoneDevice
 from bitfleet.simulation.local.photo_fleet import link

@@ -31,10 +31,9 @@ from bitfleet.edge.measure import quick
 from bitfleet.edge.system.board import processor
 from bitfleet.export.writer import attach_metadata
 from bitfleet.learning import rung_costs
-from bitfleet.learning.fleets import fleet_settings
 from bitfleet.protocol.costs.day import predicted_idle_day
 from bitfleet.protocol.operators.onnx_file import without_metadata
-from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.in_process import Aggregator, fleet_settings
 from bitfleet.simulation.local.photo_fleet import link
 
 pytestmark = pytest.mark.timeout(400)

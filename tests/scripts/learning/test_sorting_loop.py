@@ -9,7 +9,7 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 import bitfleet
-from bitfleet.commands.model_file import ModelFile
+from bitfleet.commands.learn import ModelFile
 from bitfleet.export.calibration import synthetic
 from bitfleet.export.commands.console import save
 from bitfleet.export.writer import attach_metadata

@@ -11,9 +11,9 @@ from docs.markdown import MANUAL
 from reproduce import plots
 from reproduce.published import cli, intervals
 from reproduce.published.encodings import Addresses
+from reproduce.published.kept import Busy, kept
 
 from bitfleet.protocol.wire.reader import Reader
-from bitfleet.simulation.kept import Busy, kept
 from docs import benchmarks
 
 RESULTS = MANUAL / "results"

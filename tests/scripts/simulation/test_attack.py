@@ -16,9 +16,8 @@ from bitfleet.protocol.codec.payload import Content, Header, decode, encode
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.simulation.attack import Attack
-from bitfleet.simulation.device import Update
-from bitfleet.simulation.group import Answer, added, merged
-from bitfleet.simulation.setup import Setup, SimulationError
+from bitfleet.simulation.device import Answer, Update, added, merged
+from bitfleet.simulation.setup import Setup, SimulationError, attackers
 
 SETUP = Setup(SMALL.spec, devices=10, sampled=10)
 BASE = GlobalModel.fresh(SMALL.spec, 0)
@@ -51,11 +50,11 @@ def test_other_spellings_are_rejected(text: str) -> None:
 
 
 def test_a_smaller_share_is_among_a_larger_one_and_follows_from_the_seed() -> None:
-    shares = [Attack.parse(f"nan:{share}").attackers(5, 10) for share in (0.1, 0.2, 0.3)]
+    shares = [attackers(Attack.parse(f"nan:{share}").share, 5, 10) for share in (0.1, 0.2, 0.3)]
     assert [len(each) for each in shares] == [1, 2, 3]
-    assert shares[0] < shares[1] < shares[2] == Attack.parse("scale:9:0.3").attackers(5, 10)
-    assert len({Attack.parse("nan:0.3").attackers(seed, 10) for seed in range(5)}) > 1
-    liars = Attack.parse("nan:0.3").attackers(SETUP.seed, 10)
+    assert shares[0] < shares[1] < shares[2] == attackers(Attack.parse("scale:9:0.3").share, 5, 10)
+    assert len({attackers(Attack.parse("nan:0.3").share, seed, 10) for seed in range(5)}) > 1
+    liars = attackers(Attack.parse("nan:0.3").share, SETUP.seed, 10)
     lying = replace(SETUP, attack="nan:0.3")
     assert {index for index in range(10) if lying.attack_of(index).kind} == liars
 

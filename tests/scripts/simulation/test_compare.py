@@ -13,12 +13,10 @@ from PIL import Image
 from reproduce.published import quick
 
 from bitfleet.commands.compare import compare
+from bitfleet.comparing import chance_note, network_for, pretrained_systems, scratch_systems
 from bitfleet.protocol.model.precision import Precision
-from bitfleet.simulation import comparison
 from bitfleet.simulation.chart import chart
-from bitfleet.simulation.comparison import chance_note, network_for
 from bitfleet.simulation.partition import load_both
-from bitfleet.simulation.pretrained_comparison import systems_for
 from bitfleet.simulation.samples import handwritten
 from bitfleet.simulation.setup import SimulationError
 from bitfleet.simulation.summary import SystemResult
@@ -45,11 +43,11 @@ def test_size_colours_classes_and_the_test_set_come_from_the_data(digits: Path, 
 
 
 def test_precisions_replace_those_of_the_systems_that_quantize() -> None:
-    _, *systems = comparison.systems_for("cnn4:width=1", ["fbq", "qrfl", "fedzip"], [Precision(4, 8), Precision(1, 8)])
+    _, *systems = scratch_systems("cnn4:width=1", ["fbq", "qrfl", "fedzip"], [Precision(4, 8), Precision(1, 8)])
     runs = [(each.name, each.options.get("precision")) for each in systems]
     assert runs == [("fbq", "W4A8"), ("fbq", "W1A8"), ("qrfl", "W4A8+W1A8"), ("fedzip", None)]
     with pytest.raises(SimulationError, match="expected some of fbq"):
-        list(comparison.systems_for("cnn4:width=1", ["fdq"], []))
+        list(scratch_systems("cnn4:width=1", ["fdq"], []))
 
 
 @pytest.mark.scenario
@@ -62,7 +60,7 @@ def test_the_chart_names_its_chip_and_results_at_chance_get_a_note() -> None:
 
 
 def test_pretrained_rungs_below_four_bits_train_alone() -> None:
-    _, _, *systems = systems_for(["qrfl", "fedzip"], [Precision(bits, 8) for bits in (8, 6, 2)])
+    _, _, *systems = pretrained_systems(["qrfl", "fedzip"], [Precision(bits, 8) for bits in (8, 6, 2)])
     assert [each.options.get("precision") for each in systems] == ["W8A8+W6A8", "W2A8", None]
 
 

@@ -10,7 +10,7 @@ from PIL import Image
 
 from bitfleet.datasets import DataError
 from bitfleet.evaluation import Evaluation, Prediction
-from bitfleet.simulation.demo import results
+from bitfleet.simulation.demo import photo_demo
 from bitfleet.simulation.demo.dealing import count, dealt
 from bitfleet.simulation.local.photo_fleet import Photographs
 from bitfleet.simulation.local.processes import ProcessFleet
@@ -62,10 +62,10 @@ def test_one_class_is_rejected(tmp_path: Path) -> None:
 
 
 def test_bad_results_are_stated() -> None:
-    good = results.Row("a", 9, 2, "W4A4@64", 64, 1, "nothing fits", 50, 60, 70, True, 9, 8, "modelled", 0, 0, 0, 0)
+    good = photo_demo.Row("a", 9, 2, "W4A4@64", 64, 1, "nothing fits", 50, 60, 70, True, 9, 8, "modelled", 0, 0, 0, 0)
     bad = replace(good, name="b", percent_alone=65, percent_after=60, is_trained=False, needs_j_per_day=10)
     tested = Evaluation(("cat",), (Prediction("1.png", "cat", "cat", 1.0),))
-    assert list(results.notes([good, bad], tested))[3:] == [
+    assert list(photo_demo.result_notes([good, bad], tested))[3:] == [
         "The fleet does not help b on these pictures.",
         "b is over its budget: nothing fits.",
     ]

@@ -14,8 +14,7 @@ from bitfleet.aggregator.models import versions
 from bitfleet.protocol.model.initial import derive_profile
 from bitfleet.simulation import device, rounds
 from bitfleet.simulation.checkpoint import ResidualFolder
-from bitfleet.simulation.local.in_process import Aggregator
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH, Aggregator
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.pool import NoWorkers
 from bitfleet.simulation.setup import Setup

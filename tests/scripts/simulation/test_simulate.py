@@ -24,6 +24,7 @@ from rich.console import Console
 from bitfleet.aggregator.jobs.privacy.accountant import noise_of_round
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.commands import simulate
+from bitfleet.commands.simulate import details_table
 from bitfleet.datasets import DataError
 from bitfleet.edge.storage.files import exclusive_lock
 from bitfleet.protocol import networks
@@ -31,17 +32,16 @@ from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.precision import Precision, parse_several
 from bitfleet.protocol.wire.messages import Step
 from bitfleet.simulation import rounds
-from bitfleet.simulation.checkpoint import CheckpointFolder, ResidualFolder, State
-from bitfleet.simulation.downlink import Chain, send_base
-from bitfleet.simulation.group import Answer, merged
-from bitfleet.simulation.inputs import with_inputs
-from bitfleet.simulation.options import OPTIONS, setups_of
+from bitfleet.simulation.chart import details_chart
+from bitfleet.simulation.checkpoint import Chain, CheckpointFolder, ResidualFolder, State
+from bitfleet.simulation.device import Answer, merged
+from bitfleet.simulation.options import OPTIONS, setups_of, with_inputs
 from bitfleet.simulation.partition import MIN_SHARD, gather, load_both, parts_of, with_minimum
 from bitfleet.simulation.pool import WorkerPool
-from bitfleet.simulation.report import bits_per_parameter, plot, table
+from bitfleet.simulation.rounds import send_base
 from bitfleet.simulation.runner import final_model, forget, run
 from bitfleet.simulation.samples import handwritten, load_digits
-from bitfleet.simulation.setup import TIERS, Outcome, Setup, SimulationError, Tier
+from bitfleet.simulation.setup import TIERS, Outcome, Setup, SimulationError, Tier, bits_per_parameter
 
 SPEC = "cnn4:width=0.25,input=1x28x28,classes=10"
 ROUNDS = 6
@@ -563,7 +563,7 @@ def made_up(seed: int, *accuracy: float) -> Outcome:
 
 def test_the_table_has_means_and_ranges_over_seeds() -> None:
     console = Console(width=120, record=True, file=io.StringIO())
-    console.print(table([made_up(0, 0.5, 0.7), made_up(1, 0.8, 0.8)], "smoke run"))
+    console.print(details_table([made_up(0, 0.5, 0.7), made_up(1, 0.8, 0.8)], "smoke run"))
     text = console.export_text()
     assert text.startswith("smoke run")
     row = next(line.split() for line in text.splitlines() if "accuracy fp32" in line)
@@ -577,12 +577,12 @@ def test_bits_per_parameter_by_hand() -> None:
 @pytest.mark.scenario
 def test_a_curve_is_drawn_where_there_is_one() -> None:
     outcomes = [made_up(0, 0.5, 0.7), made_up(1, 0.8, 0.8)]
-    assert b"<svg" in plot(outcomes, "x", "svg")
-    assert plot(outcomes, "x", "png").startswith(b"\x89PNG")
+    assert b"<svg" in details_chart(outcomes, "x", "svg")
+    assert details_chart(outcomes, "x", "png").startswith(b"\x89PNG")
     with pytest.raises(SimulationError, match="plot 'gif'"):
-        plot(outcomes, "x", "gif")
+        details_chart(outcomes, "x", "gif")
     with pytest.raises(SimulationError, match="expected --judged 2"):
-        plot([replace(made_up(0, 0.5), setup=replace(TINY, last=1))], "x", "svg")
+        details_chart([replace(made_up(0, 0.5), setup=replace(TINY, last=1))], "x", "svg")
 
 
 @pytest.mark.processes

@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from bitfleet import check_codec
-from bitfleet.codec_checks import SEED, check_round_trip
-from bitfleet.methods import _BuiltinCodec
+from bitfleet.methods import SEED, _BuiltinCodec, check_round_trip
 from bitfleet.protocol.codec.base import TensorCodec
 from bitfleet.protocol.errors import Incomplete, RemoteProtocolError
 from bitfleet.protocol.model.precision import Float32

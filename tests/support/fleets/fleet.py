@@ -41,8 +41,7 @@ from bitfleet.protocol.wire.messages import (
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.tasks import TaskKind, base_content_of, content_of, kind_of, update_architecture
 from bitfleet.protocol.wire.topics import Topics
-from bitfleet.simulation.local.in_process import Aggregator, Clock
-from bitfleet.simulation.local.stand_in import BIRTH, PRECISIONS, StandIn, manifest_of
+from bitfleet.simulation.local.in_process import BIRTH, PRECISIONS, Aggregator, Clock, StandIn, manifest_of
 
 JOB = Job(architecture=SHALLOW.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
 TOPICS = Topics("test")

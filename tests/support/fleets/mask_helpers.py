@@ -10,7 +10,7 @@ from bitfleet.protocol.privacy.masks import sum_of_masks
 from bitfleet.protocol.privacy.sealing import DeviceSet, HelperKey, introduce, open_seeds
 from bitfleet.protocol.wire.chunks import chunk_count
 from bitfleet.protocol.wire.messages import EnergySource, Manifest, MaskRequest, Outcome
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH
 
 
 def helper_key(name: str) -> HelperKey:

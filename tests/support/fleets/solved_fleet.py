@@ -17,7 +17,7 @@ from bitfleet.protocol.classifier import feature_sums, held_out
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
 from bitfleet.protocol.privacy import masked_payloads
 from bitfleet.protocol.wire.messages import Offer
-from bitfleet.simulation.local.stand_in import BIRTH
+from bitfleet.simulation.local.in_process import BIRTH
 
 INPUTS = 32
 SOLVED = replace(

@@ -1,6 +1,8 @@
 """Obtains the agent's Debian package for boards: from a release's files, or by building it."""
 
 import json
+import shutil
+import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import file_digest
 from importlib.metadata import distribution
@@ -13,12 +15,14 @@ from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.provisioning import source
 from bitfleet.provisioning.flash import FlashError
-from bitfleet.provisioning.flash.pi_os import check_package
 from bitfleet.provisioning.package import debian, slot
-from bitfleet.provisioning.package.wheels import TARGETS
+from bitfleet.provisioning.package.libraries import TARGETS
 
 TARGET: Final = TARGETS["arm64"]
 CHECKSUMS: Final = "SHA256SUMS"
+PACKAGE_HEAD: Final = b"!<arch>\ndebian-binary"
+"""The first bytes of every Debian package (deb(5))."""
+FITTING: Final = frozenset({"arm64", "all"})
 
 
 def _cache() -> Path:
@@ -65,6 +69,27 @@ def build(folder: Path, release_key: VerifyKey | None, on_step: Callable[[str], 
         slot.build(contents := scratch / "slot", TARGET)
         made = debian.build(contents, TARGET, scratch, release_key)
         return made.replace(folder / made.name)
+
+
+def check_package(path: Path) -> None:
+    """Reject a file that a 64-bit board cannot install."""
+    with path.open("rb") as file:
+        if file.read(len(PACKAGE_HEAD)) != PACKAGE_HEAD:
+            raise FlashError(f"--package {path}: not a Debian package: expected the agent's .deb")
+    found = _architecture(path)
+    if found not in FITTING:
+        raise FlashError(f"--package {path}: made for {found}, and boards need arm64")
+
+
+def _architecture(path: Path) -> str:
+    """Read the architecture from the package, or from its file name if dpkg is missing."""
+    if shutil.which("dpkg-deb") is None:
+        return path.stem.rpartition("_")[2]
+    command = ["dpkg-deb", "--field", str(path), "Architecture"]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    if ran.returncode != 0:
+        raise FlashError(f"--package {path}: damaged ({ran.stderr.strip()}): build it again")
+    return ran.stdout.strip()
 
 
 def _check_sum(package: Path) -> None:

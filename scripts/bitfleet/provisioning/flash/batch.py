@@ -25,7 +25,7 @@ from bitfleet.edge.system.first_boot import NAME, BootFile
 from bitfleet.protocol.errors import LocalProtocolError
 from bitfleet.protocol.wire.topics import check_name
 from bitfleet.provisioning.flash import FlashError
-from bitfleet.provisioning.flash.fleet import Fleet
+from bitfleet.provisioning.flash.identity import Fleet
 
 COLUMNS = ("device", "group")
 GROUP = "group"

@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from bitfleet.provisioning.flash import FlashError
-from bitfleet.provisioning.flash.disks import Disk, is_block
-from bitfleet.provisioning.flash.write import UNPACKERS
+from bitfleet.provisioning.flash.disks import UNPACKERS, Disk, is_block
 
 SECTOR_BYTES: Final = 512
 FAT: Final = frozenset({0x01, 0x04, 0x06, 0x0B, 0x0C, 0x0E, 0xEF})

@@ -18,11 +18,11 @@ from bitfleet.edge.camera.page.keys import digest_of, new_key
 from bitfleet.edge.system.first_boot import NAME, BootFile
 from bitfleet.errors import as_error
 from bitfleet.protocol.wire.signing import SigningKey
-from bitfleet.provisioning.flash import agent_package, camera, installer, pi_os
-from bitfleet.provisioning.flash.fleet import is_isolated
+from bitfleet.provisioning.flash import agent_package, identity, pi_os
+from bitfleet.provisioning.flash.identity import is_isolated
 from bitfleet.provisioning.flash.time_zones import checked_zone
 from bitfleet.provisioning.package import debian
-from bitfleet.provisioning.package.release_key import private_text, read_public
+from bitfleet.provisioning.package.bundle import private_text, read_public
 
 PACKAGE: Final = "bitfleet-edge.deb"
 """The same for all versions, so that a second download replaces the first."""
@@ -55,7 +55,7 @@ class Downloads:
     def camera_link(self, device: str) -> tuple[str, str]:
         key = new_key()
         digest = digest_of(key)
-        return camera.link(camera.settings(digest, {}), device, key), digest
+        return identity.camera_link(identity.camera_settings(digest, {}), device, key), digest
 
     def check(self, order: Order) -> None:
         with as_error():
@@ -67,7 +67,7 @@ class Downloads:
         with as_error(), ZipFile(buffer, "w") as opened:
             opened.writestr(NAME, _boot_file(order, token).dump())
             opened.writestr("vendor-data", _vendor_data(order))
-            for name, content in installer.files({PACKAGE: package}, order.release_key).items():
+            for name, content in pi_os.installer_files({PACKAGE: package}, order.release_key).items():
                 opened.writestr(name, content)
             if order.pictures is Pictures.FOLDER:
                 opened.writestr(f"{FOLDER}/", b"")
@@ -77,9 +77,9 @@ class Downloads:
 def _boot_file(order: Order, token: str) -> BootFile:
     settings: dict[str, Any] = {}
     if order.pictures is Pictures.FOLDER:
-        settings["data"] = f"{installer.BOARD_FOLDER}/{FOLDER}"
+        settings["data"] = f"{pi_os.BOARD_FOLDER}/{FOLDER}"
     elif order.pictures is Pictures.CAMERA:
-        settings["camera"] = camera.settings(order.camera_key, {})
+        settings["camera"] = identity.camera_settings(order.camera_key, {})
     return BootFile(order.aggregator, token, order.device, settings)
 
 
@@ -91,6 +91,6 @@ def _vendor_data(order: Order) -> bytes:
     }
     parts = [
         {"type": "text/cloud-config", "content": pi_os.cloud_config(defaults).decode()},
-        {"type": "text/cloud-boothook", "filename": "bitfleet", "content": f"#!/bin/sh\n{installer.AT_EVERY_BOOT}\n"},
+        {"type": "text/cloud-boothook", "filename": "bitfleet", "content": f"#!/bin/sh\n{pi_os.AT_EVERY_BOOT}\n"},
     ]
     return f"#cloud-config-archive\n{json.dumps(parts, indent=1)}\n".encode()

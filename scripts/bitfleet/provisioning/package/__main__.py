@@ -21,9 +21,9 @@ from rich.console import Console
 
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.provisioning.package import bundle, debian, slot
-from bitfleet.provisioning.package.release_key import make_key, read_private, read_public
+from bitfleet.provisioning.package.bundle import make_key, read_private, read_public
+from bitfleet.provisioning.package.libraries import TARGETS, PackageError, Target
 from bitfleet.provisioning.package.script_locks import write_script_locks
-from bitfleet.provisioning.package.wheels import TARGETS, PackageError, Target
 
 
 def main() -> None:
@@ -44,7 +44,7 @@ def _deb(arguments: argparse.Namespace) -> None:
 
 def _bundle(arguments: argparse.Namespace) -> None:
     key = read_private(arguments.key)
-    _make(arguments, lambda folder, target: bundle.build(folder, target, arguments.output, key))
+    _make(arguments, lambda folder, target: bundle.build_bundle(folder, target, arguments.output, key))
 
 
 def _key(arguments: argparse.Namespace) -> None:

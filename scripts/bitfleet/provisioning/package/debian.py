@@ -15,7 +15,7 @@ from typing import Final
 
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.protocol.wire.signing import VerifyKey
-from bitfleet.provisioning.package.wheels import PYTHON, Target
+from bitfleet.provisioning.package.libraries import PYTHON, Target
 from bitfleet.provisioning.source import ROOT, licence, made_at, version
 
 SYSTEM: Final = ROOT / "edge" / "system"

@@ -14,7 +14,7 @@ from typing import Final
 from packaging.version import Version
 
 from bitfleet.provisioning.package import slot
-from bitfleet.provisioning.package.wheels import NEWEST_GLIBC, resolve_versions
+from bitfleet.provisioning.package.libraries import NEWEST_GLIBC, resolve_versions
 from bitfleet.provisioning.source import ROOT, project
 
 FOLDER: Final = ROOT / "scripts" / "lib" / "locks"

@@ -9,25 +9,77 @@ Files that the agent never imports are left out, which saves a sixth.
 import json
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterable
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from packaging.requirements import Requirement
 
 from bitfleet.common.entry import how_to_install
 from bitfleet.provisioning.package import libraries
-from bitfleet.provisioning.package.extension import compile_into, in_checkout, modules
-from bitfleet.provisioning.package.wheels import PYTHON, PackageError, Target, pinned
-from bitfleet.provisioning.source import OWN_IN_CLONE, commit, files, project, version
+from bitfleet.provisioning.package.libraries import PYTHON, PackageError, Target, pinned
+from bitfleet.provisioning.source import OWN_IN_CLONE, ROOT, commit, files, in_checkout, locate, project, version
+
+# --- The C extensions ---
+# They are built for another processor, with the sources and flags of pyproject.toml.
+
+NATIVE: Final = ROOT / "protocol" / "operators" / "native"
+SUPPORT: Final = Path(__file__).resolve().with_name("native")
+"""What Zig's compiler lacks for our extensions."""
+OLDEST_GLIBC: Final = 17
+"""The minor version of the C library of manylinux2014. The extensions run with it, and with all later ones."""
+BINARY: Final = "bitfleet.protocol.operators._binary"
+QUANTIZED: Final = "bitfleet.protocol.operators._quantized"
+ENGINE: Final = "bitfleet.edge.training.engine._kernels"
+
+
+def extension_flags(module: str = BINARY) -> list[str]:
+    return list(_extension(module)["extra-compile-args"])
+
+
+def extension_sources(module: str = BINARY) -> list[Path]:
+    return [locate(name) for name in _extension(module)["sources"]]
+
+
+def extension_modules() -> list[str]:
+    return [each["name"] for each in _extensions()]
+
+
+def _compiler(machine: str) -> list[str]:
+    """Return the command of Zig's C compiler for Linux on every processor of the kind `machine`, such as aarch64."""
+    return [sys.executable, "-m", "ziglang", "cc", "-target", f"{machine}-linux-gnu.2.{OLDEST_GLIBC}"]
+
+
+def _compile_into(site: Path, machine: str, module: str) -> None:
+    """Build `module` for `machine`, where Python finds it below `site`. Raises CalledProcessError with the messages.
+
+    The same sources and compiler give the same bytes on any computer, in any folder.
+    """
+    target = site.joinpath(*module.split(".")).with_suffix(".abi3.so")
+    command = [*_compiler(machine), *extension_flags(module), "-shared", "-fPIC", "-s", f"-ffile-prefix-map={ROOT}=."]
+    files = [*extension_sources(module), SUPPORT / "x86_features.c"]
+    command += [f"-I{NATIVE}", f"-I{SUPPORT}", "-o", str(target), *map(str, files), "-lm"]
+    subprocess.run(command, capture_output=True, text=True, check=True)
+
+
+def _extension(module: str) -> dict[str, Any]:
+    return next(each for each in _extensions() if each["name"] == module)
+
+
+def _extensions() -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = project()["tool"]["setuptools"]["ext-modules"]
+    return found
+
+
+# --- The slot ---
 
 PACKAGES: Final = ("bitfleet.common", "bitfleet.datasets", "bitfleet.edge", "bitfleet.protocol")
 MODULES: Final = (
     "__init__.py",
     "__main__.py",
     "cli.py",
-    "codec_checks.py",
     "errors.py",
     "evaluation.py",
     "installed.py",
@@ -35,10 +87,7 @@ MODULES: Final = (
     "model.py",
     "pickled_names.py",
     "selection.py",
-    "to_torch.py",
-    "training_pictures.py",
     "commands/__init__.py",
-    "commands/research.py",
     "commands/table.py",
     "commands/with_model.py",
 )
@@ -83,7 +132,7 @@ def build(folder: Path, target: Target) -> None:
     """Make the slot in `folder`, which is emptied first."""
     check_tools()
     shutil.rmtree(folder, ignore_errors=True)
-    libraries.install(LOCKS / f"{target.architecture}.txt", target, folder / "site")
+    libraries.install_libraries(LOCKS / f"{target.architecture}.txt", target, folder / "site")
     build_own(folder, target)
 
 
@@ -91,7 +140,7 @@ def build_own(folder: Path, target: Target) -> None:
     """Add bitfleet's own packages and `slot.json`."""
     site = folder / "site"
     copy_agent(site)
-    for module in modules():
+    for module in extension_modules():
         if module.startswith(PACKAGES):
             compile_for(site, target, module)
     facts = {"version": version(), "architecture": target.architecture, "python": PYTHON, "commit": commit()}
@@ -119,6 +168,6 @@ def _write(path: Path, data: bytes) -> None:
 
 def compile_for(site: Path, target: Target, module: str) -> None:
     try:
-        compile_into(site, target.machine, module)
+        _compile_into(site, target.machine, module)
     except subprocess.CalledProcessError as error:
         raise PackageError(f"cannot compile {module} for {target.architecture}:\n{error.stderr[-2000:]}") from None

@@ -13,7 +13,7 @@ from bitfleet.datasets.dataset import DataError, Numbers
 from bitfleet.datasets.groups import groups_of
 from bitfleet.datasets.labelled_files import LabelledFiles, labelled_files
 from bitfleet.protocol.wire.messages import HeldBack
-from bitfleet.simulation.demo.launch import name_of
+from bitfleet.simulation.demo import name_of
 from bitfleet.simulation.local.photo_fleet import Photographs
 from bitfleet.simulation.samples import HELD_OUT, deal
 

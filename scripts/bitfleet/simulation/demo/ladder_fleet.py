@@ -1,15 +1,14 @@
 """The demo's pretrained fleet: three rungs with small inputs, and budgets that lead one device to each."""
 
-import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
 from itertools import cycle
 from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bitfleet.aggregator.jobs.pretrained import network as pretrained
-from bitfleet.aggregator.jobs.pretrained.model_card import CARD
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.records import DeviceChoice
 from bitfleet.aggregator.storage.tables import RoundCode
@@ -18,7 +17,7 @@ from bitfleet.common.number_formats import plural, size
 from bitfleet.edge.system.cores import usable_cores
 from bitfleet.edge.training.process import _NORMAL_PRIORITY
 from bitfleet.protocol.costs.cost_model import Source, daily_j
-from bitfleet.simulation.demo.launch import Step, say
+from bitfleet.simulation.demo import say
 from bitfleet.simulation.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
 from bitfleet.simulation.local.processes import NOTHING, Child
 
@@ -37,6 +36,19 @@ FAST_HEAP: Final = (
     f"glibc.malloc.mmap_threshold={32 << 20}:glibc.malloc.trim_threshold={64 << 20}:glibc.malloc.hugetlb=1"
 )
 """Reuse freed memory. On a small board our programs return it immediately, and pay for that in page faults."""
+
+
+class Step(Enum):
+    """The steps of the pretrained demo, in their order."""
+
+    START = "starting the aggregator"
+    FIRST_MODEL = "the devices learn a first classifier"
+    QUANTIZING = "quantizing and validating the rungs"
+    FINE_TUNING = "fine-tuning and validating the rungs"
+    TESTING = "testing the model files"
+
+    def __str__(self) -> str:
+        return f"step {list(Step).index(self) + 1} of {len(Step)}: {self.value}"
 
 
 class Ladder(NamedTuple):
@@ -189,13 +201,3 @@ def _top_j(device: Json) -> float:
     needs = DeviceChoice.view(device["decision"]).alternatives
     timed = (each for each in needs if each.precision == TOP_RUNG and each.source != Source.PREDICTED.value)
     return next((each.j_per_day for each in timed), 0.0)
-
-
-def resized_network(folder: Path, pixels: int) -> Path:
-    """Make a folder with the default network, for smaller pictures."""
-    config: Mapping[str, object] = {**pretrained.DEFAULT_CONFIG, "input_size": (3, pixels, pixels)}
-    folder.mkdir()
-    (folder / pretrained.CONFIG).write_text(json.dumps(config))
-    (folder / CARD).write_text(f"license: {pretrained.DEFAULT_LICENCE}\n")
-    (folder / pretrained.WEIGHTS).symlink_to(pretrained.DEFAULT.fetch(pretrained.WEIGHTS, pretrained.DEFAULT_SHA256))
-    return folder

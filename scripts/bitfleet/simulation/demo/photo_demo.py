@@ -3,30 +3,170 @@
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
+from contextlib import suppress
+from dataclasses import asdict, dataclass
 from functools import cache
 from itertools import cycle
 from pathlib import Path
 from typing import Final
+
+import numpy as np
+from rich import box
+from rich.table import Table
 
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.records import DeviceChoice, Saving
 from bitfleet.aggregator.planner.rungs.savings import credited
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.files.outputs import write_output
+from bitfleet.common.number_formats import plural
 from bitfleet.common.status_line import status_line
+from bitfleet.datasets.dataset import DataError
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.measure.quick import present_disturbance
 from bitfleet.errors import Error
+from bitfleet.evaluation import Evaluation
+from bitfleet.export.blas import one_thread
 from bitfleet.model import Model, load
+from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.class_names import same_names
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.model.feature_layers import roots_of
+from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.model.rungs import RungNamer, parse_rung
-from bitfleet.simulation.demo import results
-from bitfleet.simulation.demo.alone import accuracy_alone
+from bitfleet.report.pages import model_report
+from bitfleet.report.plots import COLOURS, MUTED
+from bitfleet.simulation.demo import PREFIX, DemoError, console, name_of, say
 from bitfleet.simulation.demo.dealing import Dealt, count
-from bitfleet.simulation.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet
-from bitfleet.simulation.demo.launch import PREFIX, DemoError, Step, console, name_of, say
-from bitfleet.simulation.demo.results import Row
+from bitfleet.simulation.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, Step
 from bitfleet.simulation.local.photo_fleet import Json, Photographs, infer, link, need_of
+
+# --- The results, as a table for the terminal and as a report ---
+
+STAGES: Final = {"alone": MUTED, "with the fleet": COLOURS[0], "fine-tuned": COLOURS[1]}
+HEADERS: Final = (
+    *("device", "runs", "alone", "with the\nfleet", "fine-\ntuned"),
+    *("budget\nJ/day", "uses\nJ/day", "sent\nMB", "received\nMB"),
+)
+
+
+@dataclass(frozen=True)
+class Row:
+    """One device. The fields are keys of `--json`; "before" and "after" refer to fine-tuning."""
+
+    name: str
+    pictures: int
+    classes: int
+    precision: str
+    pixels: int
+    version: int
+    reason: str
+    percent_alone: float
+    percent_before: float
+    percent_after: float
+    is_trained: bool
+    budget_j_per_day: float | None
+    needs_j_per_day: float
+    energy_source: str
+    sent_bytes: int
+    received_bytes: int
+    update_bytes: int
+    update_fp32_bytes: int
+
+    @property
+    def percents(self) -> dict[str, float]:
+        """The accuracy at each of the `STAGES` that the device's model has reached."""
+        reached = [self.percent_alone, self.percent_before]
+        if self.is_trained:
+            reached.append(self.percent_after)
+        return dict(zip(STAGES, reached, strict=False))
+
+    @property
+    def cells(self) -> tuple[str, ...]:
+        return (
+            self.name,
+            f"{self.precision.partition('@')[0]}@{self.pixels}",
+            *(f"{self.percents[stage]:.0f} %" if stage in self.percents else "-" for stage in STAGES),
+            "mains" if self.budget_j_per_day is None else f"{self.budget_j_per_day:,.0f}",
+            f"{self.needs_j_per_day:,.0f}",
+            f"{self.sent_bytes / 1e6:.0f}",
+            f"{self.received_bytes / 1e6:.0f}",
+        )
+
+
+def _results_table(rows: Sequence[Row]) -> Table:
+    made = Table(title="Results by device", title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
+    for at, header in enumerate(HEADERS):
+        made.add_column(header, justify="left" if at < 2 else "right", no_wrap=True)
+    for row in rows:
+        made.add_row(*row.cells)
+    return made
+
+
+def result_notes(rows: Sequence[Row], tested: Evaluation) -> Iterator[str]:
+    sources = " or ".join(sorted({row.energy_source for row in rows}))
+    yield "Each device runs a rung: the model at one precision and input size. W4A4@64 is 4 bits, at 64 pixels."
+    yield f"Accuracy is on {plural(tested.pictures, 'test picture')}. Alone is without fine-tuning."
+    yield f"Energy is {sources}, for {INFERENCES_PER_DAY:,} inferences a day. Spare energy pays for fine-tuning."
+    if update_bytes := sum(row.update_bytes for row in rows):
+        ratio = sum(row.update_fp32_bytes for row in rows) / update_bytes
+        yield f"Updates are 1/{ratio:.0f} of their size at fp32. Each device also downloads every rung."
+    for row in rows:
+        if len(rows) > 1 and row.percent_after <= row.percent_alone:
+            yield f"The fleet does not help {row.name} on these pictures."
+        if row.budget_j_per_day is not None and row.needs_j_per_day > row.budget_j_per_day:
+            yield f"{row.name} is over its budget: {row.reason}."
+
+
+def _report(rows: Sequence[Row], remarks: Sequence[str], pictures: Dealt, model: Model, tested: Evaluation) -> str:
+    """Return the HTML report. It ends with the mistakes of `model`, which the first device runs."""
+    return model_report(
+        model,
+        tested,
+        "photo_demo.html.j2",
+        rows=rows,
+        headers=HEADERS,
+        stages=STAGES,
+        notes=remarks,
+        dealing=pictures.sentences(),
+    )
+
+
+# --- What a device would learn without the fleet ---
+# That is a classifier from only its own pictures, on the same model file.
+
+
+def _accuracy_alone(file: Path, own: Photographs, tested: Evaluation) -> float:
+    """Return the accuracy on the pictures of `tested`. A device with one class would always predict that class."""
+    model = FeatureModel(file)
+    learned = list(_readable(model, own))
+    names_K, labels_N = np.unique([name for name, _ in learned], return_inverse=True)
+    true_M = np.array([each.label for each in tested.predictions])
+    if len(names_K) < ridge.LEAST_CLASSES:
+        return float(np.isin(true_M, names_K).mean())
+    test_MI = model.scale.real(np.stack([_codes(model, Path(each.picture)) for each in tested.predictions]))
+    with one_thread():
+        sums = FeatureSums.of(np.stack([codes_I for _, codes_I in learned]), labels_N, np.zeros_like(labels_N))
+        layer_KJ = ridge.solve(sums, float(model.scale.step), roots_of(model.network)).layer_KJ
+    names = names_K.tolist()
+    labels_M = np.array([names.index(name) if name in names else -1 for name in true_M])
+    return LinearClassifier(tuple(names), layer_OJ=layer_KJ).test(test_MI, labels_M).accuracy
+
+
+def _readable(model: FeatureModel, photographs: Photographs) -> Iterator[tuple[str, UInt8]]:
+    for name, files in photographs.items():
+        for file in files:
+            with suppress(DataError):
+                yield name, _codes(model, file)
+
+
+def _codes(model: FeatureModel, picture: Path) -> UInt8:
+    return model.extractor.stored(read_picture(picture, model.network.input_shape)[None])[0]
+
+
+# --- The demo ---
 
 FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.7, "W1A4@32": 0.27})
 FOR_PHOTOGRAPHS: Final = Ladder(160, {"W4A4@128": 0.85, "W1A4@64": 0.35})
@@ -49,7 +189,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
 
     @cache
     def alone(name: str, file: Path) -> float:
-        return accuracy_alone(file, shares[name], tested(file))
+        return _accuracy_alone(file, shares[name], tested(file))
 
     with status_line(console, str(Step.START), PREFIX) as progress, ThreadPoolExecutor(1) as background:
         with LadderFleet(folder, progress, ladder.for_devices(len(shares)), len(shares), broker) as fleet:
@@ -79,13 +219,13 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             rows.append(_row(device, shares[name], rungs[rung], updates, *accuracies))
         top = files[mains["precision"]]
         notes = [
-            *results.notes(rows, tested(top)),
+            *result_notes(rows, tested(top)),
             *merged,
             *_rung_notes(devices, rungs, untrained, ladder.with_pixels),
         ]
         report = output / "demo-report.html"
-        write_output(report, results.report(rows, notes, pictures, load(top), tested(top)).encode())
-    console.print(results.table(rows))
+        write_output(report, _report(rows, notes, pictures, load(top), tested(top)).encode())
+    console.print(_results_table(rows))
     for note in notes:
         say(note)
     for rung, file in files.items():

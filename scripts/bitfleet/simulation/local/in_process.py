@@ -4,9 +4,14 @@ Its devices do the agent's tasks (`answer`), or follow a script. `processes` is 
 """
 
 import json
+import shutil
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from hashlib import sha256
 from importlib import import_module
+from pathlib import Path
 from threading import Event
 from types import MappingProxyType
 from typing import Final, Protocol
@@ -14,8 +19,10 @@ from typing import Final, Protocol
 from sqlalchemy import event
 from sqlalchemy.orm import Session
 
+from bitfleet.aggregator import config
 from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.context import HoldOut, JobContext, ignore
+from bitfleet.aggregator.errors import DISK_FULL, storage_failure
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.models import quantizing, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -26,13 +33,82 @@ from bitfleet.aggregator.server.job_loop import step
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.tables import MAIN, Export, Model
 from bitfleet.edge.agent.tasks import STEPS, Encoded, Site
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest, threads_for
 from bitfleet.edge.training.task import Report, Send, TrainingResult, read_result
-from bitfleet.protocol.wire.chunks import chunk_at, chunk_count
-from bitfleet.protocol.wire.messages import Birth, Message, Offer, State, Status
+from bitfleet.errors import Error
+from bitfleet.protocol.codec.recipe import STAGES
+from bitfleet.protocol.privacy import votes
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import Birth, EnergySource, Manifest, Message, Offer, State, Status
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.tasks import kind_of
-from bitfleet.simulation.local.stand_in import StandIn, key_of, manifest_of
+
+# --- The key and messages of a device that has no agent of its own ---
+
+PRECISIONS: Final = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
+BIRTH: Final = Birth(
+    session=0,
+    version="0.1.0",
+    processor="virtual",
+    cores=4,
+    memory_bytes=1 << 30,
+    trains=True,
+    codecs=(*STAGES, votes.CAPABILITY),
+    precisions=PRECISIONS,
+    meters=(),
+    samples=1,
+    budget_j_per_day=0.0,
+    inferences_per_day=1000,
+    model_digest=b"",
+    costs=(),
+    packet_bytes=1 << 18,
+)
+
+
+@dataclass
+class StandIn:
+    """Signs a device's messages, with a key that follows from its name. `stamp` is that of its last message."""
+
+    name: str
+    stamp: Stamp = field(default_factory=lambda: Stamp(1, 0), kw_only=True)
+
+    @property
+    def key(self) -> SigningKey:
+        return key_of(self.name)
+
+    def seal(self, topic: str, message: Message, key: SigningKey | None = None) -> bytes:
+        """Return the next message's envelope. Another `key` forges it."""
+        self.stamp = replace(self.stamp, sequence=self.stamp.sequence + 1)
+        return seal(message, topic=topic, sender=self.name, stamp=self.stamp, time_ms=0, key=key or self.key)
+
+
+def manifest_of(offer: Offer, payload: bytes, samples: int, chunk_bytes: int = DEFAULT_CHUNK_BYTES) -> Manifest:
+    """The manifest of an update, with invented loss, accuracy, time and energy."""
+    return Manifest(
+        task=offer.task,
+        nonce=offer.nonce,
+        round=offer.round,
+        base=offer.base,
+        digest=sha256(payload).digest(),
+        payload_bytes=len(payload),
+        chunk_bytes=chunk_bytes,
+        samples=samples,
+        loss=1.0,
+        accuracy=0.5,
+        train_s=1.0,
+        energy_mj=2.0,
+        energy_source=EnergySource.MODELLED,
+    )
+
+
+@lru_cache(maxsize=1024)
+def key_of(name: str) -> SigningKey:
+    return SigningKey(sha256(name.encode()).digest())
+
+
+# --- The aggregator ---
 
 SERVER_KEY: Final = SigningKey(bytes(range(32)))
 """No secret: no message leaves the process."""
@@ -42,6 +118,8 @@ Receiver = Callable[[str, Message], object]
 """Called with a device's name and a message for it. The name is empty if the message is for all devices."""
 QuantizingProgress = Callable[[str, float], object]
 """Called with the rung that is being quantized, and the fraction that is done."""
+FULL_BYTES: Final = 1 << 20
+"""A disk with less free space than this is the likely cause of an error."""
 
 
 @dataclass
@@ -237,6 +315,24 @@ class Aggregator:
     def settle(self, devices: Mapping[str, Worker]) -> list[dict[str, Offer]]:
         """Let the devices work until the fleet is at rest. Return the offers of each round."""
         return list(self.rounds(devices))
+
+
+def fleet_settings(folder: Path, start: Path | None = None, **job: object) -> config.Config:
+    job = {"gather_s": 0.0, "training_share": 0.0, "classifier": "solved", **job}
+    return config.load(environment={}, overrides={"state_dir": folder, "start": start, "job": job})
+
+
+@contextmanager
+def fleet_folder() -> Iterator[Path]:
+    """Yield a temporary folder. If its disk fills up, say so: the aggregator's advice is about a running fleet."""
+    with temporary_folder() as folder:
+        try:
+            yield folder
+        except Exception as error:
+            if shutil.disk_usage(folder).free < FULL_BYTES or storage_failure(error) == DISK_FULL:
+                place = folder.parent
+                raise Error(f"the disk of {place} is full: free 600 MB, or set TMPDIR to another folder") from error
+            raise
 
 
 def _addressee(topic: str) -> str:

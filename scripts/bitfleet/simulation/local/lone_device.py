@@ -27,8 +27,7 @@ from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.wire.messages import Answers, Birth, Offer
 from bitfleet.protocol.wire.schema import MAX_MAP_BYTES
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of, update_architecture
-from bitfleet.simulation.local.in_process import Aggregator, answer, compute
-from bitfleet.simulation.local.stand_in import key_of
+from bitfleet.simulation.local.in_process import Aggregator, answer, compute, key_of
 
 DEFAULT_NAME: Final = "local"
 

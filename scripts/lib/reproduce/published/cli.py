@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import evidence
 
+from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.common.status_line import status_line
 from bitfleet.common.terminal import console, say
 from bitfleet.datasets import DataError, load
@@ -23,12 +24,11 @@ from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.model import OnProgress
 from bitfleet.protocol.errors import ExpectedError
 from bitfleet.protocol.model.architecture import Shape
-from bitfleet.simulation.demo.ladder_fleet import resized_network
 from bitfleet.simulation.fine_tuning import DEVICES, PIXELS
-from bitfleet.simulation.kept import Busy
 from reproduce.cli import FOLDER, INTERRUPTED, RESULTS, some_of
 from reproduce.published import quick
 from reproduce.published.fleets import TEST, TRAIN, VALIDATION
+from reproduce.published.kept import Busy
 from reproduce.published.runs import PictureSet, Runs
 from reproduce.published.systems import NARROWER, SYSTEMS
 

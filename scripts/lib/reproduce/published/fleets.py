@@ -17,7 +17,7 @@ from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round
 from bitfleet.datasets import Dataset
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.provisioning import source
-from bitfleet.simulation.fleet_log import Traffic
+from bitfleet.simulation.fine_tuning import Traffic
 from bitfleet.simulation.local.steps import Steps
 from reproduce import latents
 from reproduce.published import encodings

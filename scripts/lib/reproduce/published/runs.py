@@ -14,9 +14,10 @@ import numpy.typing as npt
 from bitfleet.datasets import Dataset
 from bitfleet.model import OnProgress
 from bitfleet.protocol.errors import ExpectedError
-from bitfleet.simulation.kept import Busy, digest_of, kept
 from bitfleet.simulation.local.steps import Steps
+from bitfleet.simulation.pictures import digest_of
 from reproduce.published.fleets import TEST, VALIDATION, Outcome, Variant, play
+from reproduce.published.kept import Busy, kept
 
 TOLERATED_POINTS: Final = 1.0
 

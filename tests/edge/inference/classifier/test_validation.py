@@ -22,10 +22,9 @@ from bitfleet.edge.inference.classifier.feature_cache import NOISE_SUFFIX
 from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.training import session
 from bitfleet.learning import birth_of
-from bitfleet.learning.fleets import fleet_settings
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.wire.tasks import is_tuning
-from bitfleet.simulation.local.in_process import Aggregator
+from bitfleet.simulation.local.in_process import Aggregator, fleet_settings
 from bitfleet.simulation.local.lone_device import LoneDevice
 from bitfleet.simulation.samples import write_samples
 

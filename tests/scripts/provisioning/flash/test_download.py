@@ -16,7 +16,7 @@ from support.servers.mqtt_client import eventually
 from bitfleet.aggregator.members.cards import Build, Cards, Order, Pictures
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.wire.signing import VerifyKey
-from bitfleet.provisioning.flash import fleet, installer
+from bitfleet.provisioning.flash import identity, pi_os
 from bitfleet.provisioning.flash.agent_package import TARGET
 from bitfleet.provisioning.flash.download import Downloads
 from bitfleet.provisioning.package import debian
@@ -40,8 +40,8 @@ def test_the_board_reads_the_folder_that_the_owner_fills(boot: Path) -> None:
 @pytest.mark.processes
 def test_the_board_runs_the_installer_of_the_commands(boot: Path) -> None:
     _, hook = json.loads((boot / "vendor-data").read_text().partition("\n")[2])
-    assert hook["content"].splitlines() == ["#!/bin/sh", installer.AT_EVERY_BOOT]
-    expected = installer.files({"bitfleet-edge.deb": boot.with_name("agent.deb")})
+    assert hook["content"].splitlines() == ["#!/bin/sh", pi_os.AT_EVERY_BOOT]
+    expected = pi_os.installer_files({"bitfleet-edge.deb": boot.with_name("agent.deb")})
     assert {name: (boot / name).read_bytes() for name in expected} == expected
 
 
@@ -77,6 +77,6 @@ def test_the_package_is_built_once_in_the_background_and_again_if_it_is_gone(tmp
 
 def test_only_the_own_address_of_wsl_is_isolated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platform, "release", lambda: "6.6.87.2-microsoft-standard-WSL2")
-    monkeypatch.setattr(fleet, "interfaces", lambda: map(IPv4Interface, ["172.22.4.9/20", "192.168.1.9/24"]))
+    monkeypatch.setattr(identity, "interfaces", lambda: map(IPv4Interface, ["172.22.4.9/20", "192.168.1.9/24"]))
     hosts = ("172.22.4.9", "192.168.1.9", "172.22.0.1", "desk.local")
     assert [host for host in hosts if Downloads().is_isolated(f"https://{host}:8700")] == ["172.22.4.9"]

@@ -23,9 +23,8 @@ from bitfleet.edge.system.waiting import RUN_FOLDER
 from bitfleet.provisioning.flash import FlashError
 from bitfleet.provisioning.flash.batch import Card, read_cards
 from bitfleet.provisioning.flash.boot_partition import find
-from bitfleet.provisioning.flash.installer import AT_EVERY_BOOT
-from bitfleet.provisioning.flash.pi_os import Person
-from bitfleet.provisioning.flash.wifi import WiFi
+from bitfleet.provisioning.flash.login import Person
+from bitfleet.provisioning.flash.pi_os import AT_EVERY_BOOT, WiFi
 
 IEEE_TEST_KEY = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
 """IEEE 802.11-2020, annex J.4.2, the first vector: the password `password` in the network `IEEE`."""

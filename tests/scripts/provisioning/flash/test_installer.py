@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 from support.servers.programs import needs
 
-from bitfleet.provisioning.flash import installer
-from bitfleet.provisioning.flash.pi_os import MEMORY_LIMITS, network_config
-from bitfleet.provisioning.flash.wifi import WiFi
+from bitfleet.provisioning.flash import pi_os
+from bitfleet.provisioning.flash.pi_os import MEMORY_LIMITS, WiFi, network_config
 from bitfleet.provisioning.package.debian import SYSTEM
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux]
@@ -46,7 +45,7 @@ class Card:
 
     def copy(self, package: str, release_key: str = "") -> None:
         (source := self.root / "package").write_text(package)
-        for name, content in installer.files({"the agent.deb": source}, release_key).items():
+        for name, content in pi_os.installer_files({"the agent.deb": source}, release_key).items():
             (self.files / name).write_bytes(content)
 
     @property
@@ -58,7 +57,7 @@ class Card:
     def boot(self, **variables: str) -> str:
         """Run cloud-init's command, and return the calls of the stand-ins."""
         (log := self.root / "log").write_text("")
-        command = installer.AT_EVERY_BOOT.replace(installer.BOARD_FOLDER, str(self.files))
+        command = pi_os.AT_EVERY_BOOT.replace(pi_os.BOARD_FOLDER, str(self.files))
         command = command.replace(" boot;", f" boot {self.root};").replace(" /usr/", f" {self.root}/usr/")
         own = {"FOLDER": str(self.root), "PATH": f"{self.root}/bin:{os.environ['PATH']}"}
         subprocess.run(["sh", "-c", command], env=own | variables, start_new_session=True, check=False)

@@ -13,8 +13,8 @@ from support.inputs.cards import PI_OS
 from support.servers.programs import needs
 
 from bitfleet.provisioning.flash import pi_os
-from bitfleet.provisioning.flash.cloud_init import has_login
 from bitfleet.provisioning.flash.login import GROUPS, SUDO, added_logins
+from bitfleet.provisioning.flash.pi_os import has_login
 
 OLD_KEY = "ssh-ed25519 AAAA old"
 KEY = 'command="echo \\"$HOME\\" \\n" ssh-ed25519 BBBB it\'s `mine`'

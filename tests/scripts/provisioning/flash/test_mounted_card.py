@@ -14,9 +14,9 @@ from bitfleet.datasets.load import open_source
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash import FlashError, pictures
 from bitfleet.provisioning.flash.boot_partition import find
-from bitfleet.provisioning.flash.fleet import Fleet
-from bitfleet.provisioning.flash.installer import AT_EVERY_BOOT
-from bitfleet.provisioning.package.release_key import make_key
+from bitfleet.provisioning.flash.identity import Fleet
+from bitfleet.provisioning.flash.pi_os import AT_EVERY_BOOT
+from bitfleet.provisioning.package.bundle import make_key
 from bitfleet.simulation.local.photo_fleet import link
 
 USER_DATA = """#cloud-config

@@ -11,8 +11,14 @@ from support.servers.programs import needs
 from bitfleet.commands import flash
 from bitfleet.provisioning.flash import FlashError
 from bitfleet.provisioning.flash.boot_partition import boot_partition, read_table
-from bitfleet.provisioning.flash.disks import Disk
-from bitfleet.provisioning.flash.write import claimed, created, opened, verify, write
+from bitfleet.provisioning.flash.disks import (
+    Disk,
+    claim_disk,
+    create_image_file,
+    open_image,
+    verify_written,
+    write_image,
+)
 
 CONTENT = table((0x0C, 2048, 4096), (0x83, 6144, 4096)) + (os.urandom(65_536) * 80)[: 5 * MEGABYTE - 512]
 """More than one block, and quick to compress."""
@@ -33,10 +39,10 @@ def test_an_image_arrives_intact_however_it_is_compressed(tmp_path: Path, packer
         subprocess.run([needs(packer), "-1", "--keep", "--quiet", image], check=True)
         (image,) = (path for path in tmp_path.glob("system.img.*"))
     seen: list[int] = []
-    with claimed(target) as claim:
-        size, digest = write(image, claim, seen.append)
+    with claim_disk(target) as claim:
+        size, digest = write_image(image, claim, seen.append)
         assert seen[-1] == image.stat().st_size
-        verify(claim, size, digest, seen.append)
+        verify_written(claim, size, digest, seen.append)
         assert seen[-1] == size
     assert target.read_bytes() == CONTENT + b"\xff" * MEGABYTE
 
@@ -44,12 +50,12 @@ def test_an_image_arrives_intact_however_it_is_compressed(tmp_path: Path, packer
 def test_a_card_that_does_not_keep_its_data_is_detected(tmp_path: Path) -> None:
     image, target = tmp_path / "system.img", disk(tmp_path)
     image.write_bytes(CONTENT)
-    with claimed(target) as claim:
-        size, digest = write(image, claim, lambda _: None)
+    with claim_disk(target) as claim:
+        size, digest = write_image(image, claim, lambda _: None)
         claim.seek(3 * MEGABYTE)
         claim.write(b"worn")
         with pytest.raises(FlashError, match="worn out or a fake"):
-            verify(claim, size, digest, lambda _: None)
+            verify_written(claim, size, digest, lambda _: None)
 
 
 @pytest.mark.processes
@@ -60,8 +66,8 @@ def test_a_damaged_image_is_reported_and_leaves_no_card_that_looks_whole(tmp_pat
     subprocess.run([needs(packer), "-1", "--quiet", image], check=True)
     (image,) = (path for path in tmp_path.glob("system.img.*"))
     image.write_bytes(image.read_bytes()[:-100])
-    with claimed(target) as claim, pytest.raises(FlashError, match="damaged, download it again"):
-        write(image, claim, lambda _: None)
+    with claim_disk(target) as claim, pytest.raises(FlashError, match="damaged, download it again"):
+        write_image(image, claim, lambda _: None)
     with pytest.raises(FlashError, match="no partition table"):
         read_table(target.read_bytes()[:512], "the card")
 
@@ -84,7 +90,7 @@ def test_an_archive_and_a_missing_program_are_reported(tmp_path: Path, monkeypat
     for name, said in {"a.zip": "an archive", "a.xz": "the program xz is not installed"}.items():
         (tmp_path / name).touch()
         monkeypatch.setenv("PATH", "")
-        with pytest.raises(FlashError, match=said), opened(tmp_path / name):
+        with pytest.raises(FlashError, match=said), open_image(tmp_path / name):
             pass
 
 
@@ -215,7 +221,7 @@ def test_an_image_is_written_to_a_new_private_file(tmp_path: Path) -> None:
 
 
 def test_an_unfinished_file_is_removed(tmp_path: Path) -> None:
-    with pytest.raises(KeyboardInterrupt), created(tmp_path / "card.img"):
+    with pytest.raises(KeyboardInterrupt), create_image_file(tmp_path / "card.img"):
         raise KeyboardInterrupt
     assert not list(tmp_path.iterdir())
 

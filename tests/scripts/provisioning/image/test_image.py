@@ -9,9 +9,8 @@ from support.servers.programs import needs
 
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash.boot_partition import Inside, find, read_table
-from bitfleet.provisioning.flash.pi_os import give
-from bitfleet.provisioning.image.build import BOOT_BYTES, BOOT_START, HERE, LINUX, MEGABYTE, ROOT_START, finish
-from bitfleet.provisioning.image.debian_archive import file_of
+from bitfleet.provisioning.flash.pi_os import write_identity
+from bitfleet.provisioning.image.build import BOOT_BYTES, BOOT_START, HERE, LINUX, MEGABYTE, ROOT_START, file_of, finish
 
 FILES = HERE / "files"
 EPOCH = 1_760_000_000
@@ -55,7 +54,7 @@ def test_it_accepts_an_identity_afterwards(boot: Path, tmp_path: Path):
     inside = find(card(tmp_path / "card.img", boot))
     assert isinstance(inside, Inside)
     file = BootFile("https://10.0.0.2:8700", "bf1.token", "pi-attic")
-    give(inside, file)
+    write_identity(inside, file)
     assert BootFile.parse(inside.read("bitfleet.toml")) == file
 
 

@@ -25,8 +25,8 @@ from bitfleet.protocol.wire.release import check_release
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 from bitfleet.provisioning import source
 from bitfleet.provisioning.package import bundle, debian, slot
-from bitfleet.provisioning.package.extension import SUPPORT, flags
-from bitfleet.provisioning.package.wheels import PYTHON, TARGETS, PackageError, Target, pinned, unpack
+from bitfleet.provisioning.package.libraries import PYTHON, TARGETS, PackageError, Target, pinned, unpack
+from bitfleet.provisioning.package.slot import SUPPORT, extension_flags
 from bitfleet.provisioning.source import ROOT
 
 ARM = TARGETS["arm64"]
@@ -43,7 +43,8 @@ def without_libraries(folder: Path, target: Target) -> Path:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", str(programs))
         patch.setattr(
-            "bitfleet.provisioning.package.extension.flags", lambda module: [*flags(module), "-O0", "-fno-sanitize=all"]
+            "bitfleet.provisioning.package.slot.extension_flags",
+            lambda module: [*extension_flags(module), "-O0", "-fno-sanitize=all"],
         )
         slot.build_own(folder / "slot", target)
     return folder / "slot"
@@ -181,7 +182,7 @@ def test_the_same_commit_gives_the_same_package(own: Path, tmp_path: Path):
 @pytest.mark.processes
 def test_a_bundle_is_a_slot_that_the_release_key_signed(own: Path, tmp_path: Path):
     key = SigningKey.generate()
-    path = bundle.build(own, ARM, tmp_path, key)
+    path = bundle.build_bundle(own, ARM, tmp_path, key)
     signature = bytes.fromhex(path.with_name(path.name + bundle.SIGNATURE).read_text())
     check_release(key.public, hashlib.sha256(path.read_bytes()).digest(), signature)
     with tarfile.open(path) as archive:

@@ -7,8 +7,8 @@ import pytest
 from bitfleet.edge.agent.agent_update import read_key
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.provisioning.package.__main__ import main
-from bitfleet.provisioning.package.release_key import make_key, read_private, read_public
-from bitfleet.provisioning.package.wheels import PackageError
+from bitfleet.provisioning.package.bundle import make_key, read_private, read_public
+from bitfleet.provisioning.package.libraries import PackageError
 
 
 @pytest.fixture

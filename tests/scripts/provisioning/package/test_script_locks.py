@@ -9,8 +9,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from bitfleet.provisioning.package import script_locks
+from bitfleet.provisioning.package.libraries import PYTHON
 from bitfleet.provisioning.package.script_locks import Platform
-from bitfleet.provisioning.package.wheels import PYTHON
 
 pytestmark = pytest.mark.quick
 

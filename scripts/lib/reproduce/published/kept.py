@@ -10,9 +10,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from bitfleet.common.files.outputs import write_output
 from bitfleet.common.installation import installed_version
-from bitfleet.datasets import Dataset
 from bitfleet.edge.storage.files import AlreadyRunning, exclusive_lock
-from bitfleet.simulation.arguments import create_folder
+from bitfleet.simulation.checkpoint import create_folder
 from bitfleet.simulation.setup import SimulationError
 
 T = TypeVar("T")
@@ -20,14 +19,6 @@ T = TypeVar("T")
 
 class Busy(SimulationError):
     """Another process is computing the result."""
-
-
-def digest_of(*sets: Dataset) -> str:
-    whole = sha256()
-    for each in sets:
-        whole.update(each.pictures_NCHW.tobytes())
-        whole.update(each.labels_N.tobytes())
-    return whole.hexdigest()
 
 
 def kept(folder: Path, inputs: object, kind: type[T], compute: Callable[[], T]) -> T:

@@ -4,15 +4,21 @@ Fine-tuning is deterministic. A later call is offered the same rounds, and answe
 """
 
 import json
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
+from functools import cache as once
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
+from bitfleet import datasets, edge
+from bitfleet.aggregator.jobs.pretrained import cache
+from bitfleet.aggregator.jobs.pretrained.cache import CachedResults
+from bitfleet.common.files.cache import WORK
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import in_fleet
 from bitfleet.datasets.stamps import STAMP_BYTES
@@ -20,11 +26,13 @@ from bitfleet.edge.agent.tasks import STEPS, Encoded
 from bitfleet.edge.inference.classifier.feature_cache import MAGIC, cache_in, features_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.suspect_labels import find_suspects
+from bitfleet.edge.inference.session import runtime
 from bitfleet.edge.inference.sources import Item
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
 from bitfleet.edge.training.task import Report, TrainingResult, read_result
 from bitfleet.evaluation import Evaluation, Prediction
-from bitfleet.learning.work_cache import LEARNED, features_key, start_features, work_key
+from bitfleet.export.cache_folder import source_digest
+from bitfleet.export.read_back import exported_facts
 from bitfleet.model import OnProgress
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, LinearClassifier
@@ -34,6 +42,36 @@ from bitfleet.protocol.wire.messages import Offer
 from bitfleet.protocol.wire.tasks import kind_of
 from bitfleet.selection import Splits, evaluate_split
 from bitfleet.simulation.local.lone_device import LoneDevice
+
+LEARNED: Final = CachedResults(WORK, max_bytes=400_000_000)
+"""Enough for 20,000 pictures with their flips, in four networks. Features reveal what pictures show."""
+
+
+def _work_key(*inputs: str | bytes) -> str:
+    """Hash the inputs of a result, together with all the code that computes it."""
+    return cache.key_of(_device_code(), *inputs)
+
+
+@once
+def _device_code() -> str:
+    return f"{source_digest(datasets, edge)} {runtime().__version__}"
+
+
+def _features_key(facts: Mapping[str, str], pictures: str) -> str:
+    """Return the key of the features that a file with this metadata computes for a source of pictures."""
+    return _work_key("features", facts.get("backbone", ""), *_rung_of(facts), pictures.encode(errors="surrogateescape"))
+
+
+def _start_features(start: Path | None, facts: Mapping[str, str], pictures: str) -> bytes | None:
+    """Return the stored features of a fleet's start file, if the fleet's file with these `facts` has its backbone."""
+    of_start = exported_facts(start) if start and "trained" not in facts else {}
+    is_same = "backbone" in of_start and _rung_of(of_start) == _rung_of(facts)
+    return LEARNED.get(_features_key(of_start, pictures)) if is_same else None
+
+
+def _rung_of(facts: Mapping[str, str]) -> tuple[str, str]:
+    return facts.get("precision", ""), re.sub(r"classes=\d+", "", facts["architecture"])
+
 
 MOST_SUSPECTS: Final = 48
 """As many as the report shows. Further down, nearly all are just hard pictures."""
@@ -129,9 +167,9 @@ class RememberingDevice(LoneDevice):
         """
         file = cache_in(folder, model)
         head = MAGIC + model.key
-        key = features_key(model.facts, pictures)
+        key = _features_key(model.facts, pictures)
         if not file.rows:
-            records = LEARNED.get(key) or start_features(self._fleet.context.start, model.facts, pictures)
+            records = LEARNED.get(key) or _start_features(self._fleet.context.start, model.facts, pictures)
             file.path.write_bytes(head + (records or b""))
         try:
             yield
@@ -159,4 +197,4 @@ def _training_key(request: TrainingRequest, coding: str = "") -> str:
     """The files of the base and the result are in a temporary folder, whose name does not matter."""
     settings = replace(request, base=request.data, result=request.data).to_json()
     pictures = open_source(request.data, known=request.fleet).state(None)
-    return work_key("training", request.module, settings, coding, request.base.read_bytes(), pictures)
+    return _work_key("training", request.module, settings, coding, request.base.read_bytes(), pictures)

@@ -1,4 +1,4 @@
-"""The report on one model: its rungs, and the confusions and mistakes of an evaluation."""
+"""Fills in the templates of reports. A model's has its rungs, and the confusions and mistakes of an evaluation."""
 
 import io
 from base64 import b64encode
@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from jinja2 import Environment, FileSystemLoader
 from PIL import Image
 
 from bitfleet.common.number_formats import percent, span
@@ -17,8 +18,18 @@ from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.model import Model, Rung, Training
 from bitfleet.protocol.costs.cost_model import as_range
 from bitfleet.protocol.model.architecture import InputShape
-from bitfleet.report.frame import filled
+from bitfleet.protocol.text import printable
 from bitfleet.report.plots import COLOURS, INK, inline, page
+
+
+def fill_template(template: str, /, **values: object) -> str:
+    """Render a template of this folder. Values are escaped unless they are marked as safe."""
+    environment = Environment(loader=FileSystemLoader(Path(__file__).parent), autoescape=True)
+    environment.filters["printable"] = printable
+    return environment.get_template(template).render(values)
+
+
+# --- The report on one model ---
 
 SUSPECT_CONFIDENCE: Final = 0.9
 """A model that disagrees with a label this confidently is often right."""
@@ -29,10 +40,10 @@ MATRIX_CLASSES: Final = 40
 """A larger confusion matrix cannot be read."""
 
 
-def render(model: Model, evaluation: Evaluation | None, template: str = "model.html.j2", **more: object) -> str:
+def model_report(model: Model, evaluation: Evaluation | None, template: str = "model.html.j2", **more: object) -> str:
     """Return the report. Another `template` extends the usual one, and gets `more` values."""
     mistakes = evaluation.mistakes if evaluation else ()
-    return filled(
+    return fill_template(
         template,
         model=model,
         evaluation=evaluation,

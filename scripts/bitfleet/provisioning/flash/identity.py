@@ -1,4 +1,4 @@
-"""The aggregator that new boards join: its address as they see it, and join tokens for them.
+"""What a new board needs to join: the aggregator's address as it sees it, a token, and the key to its camera's page.
 
 Like the other commands, this finds an aggregator on this machine. For another, it reads BITFLEET_URL, BITFLEET_TOKEN
 (an operator's or administrator's token) and BITFLEET_CA (the aggregator's `tls/ca.crt`).
@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from bitfleet.aggregator.api.client import ClientError, find
@@ -19,6 +19,8 @@ from bitfleet.aggregator.commands.invitation import url_for_devices
 from bitfleet.aggregator.storage.state_dir import RELEASE_KEY_FILE, likely_state_dir, read_endpoint
 from bitfleet.aggregator.transport.beacon import interfaces
 from bitfleet.common.urls import is_loopback
+from bitfleet.edge.camera.page.address import address_of
+from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.provisioning.flash import FlashError
 
 INNER_NETWORK: Final = ip_network("172.16.0.0/12")
@@ -93,3 +95,18 @@ def _is_wsl() -> bool:
 
 def _state(environment: Mapping[str, str]) -> Path:
     return Path(environment.get("BITFLEET_STATE") or likely_state_dir())
+
+
+# --- A board with a camera ---
+# A card has only the digest of the key to its page.
+
+ALL_ADDRESSES: Final = "0.0.0.0"  # noqa: S104 (the owner opens the page on a phone)
+
+
+def camera_settings(key_digest: str, own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the table `camera`, added to the owner's."""
+    return {"page_host": ALL_ADDRESSES, **own, "page_key_sha256": key_digest}
+
+
+def camera_link(table: Mapping[str, Any], device: str, key: str) -> str:
+    return f"{address_of(CameraConfig.parse(table), device)}#{key}"
