@@ -31,11 +31,11 @@ from sqlalchemy.exc import DBAPIError
 from bitfleet.aggregator.errors import AggregatorError, StartError
 from bitfleet.aggregator.jobs import defaults, shared_job
 from bitfleet.aggregator.jobs.checked import FilePath, Texts, checked
-from bitfleet.aggregator.jobs.inheritance import inherit
 from bitfleet.aggregator.jobs.job import SOLVED, TRAINED, Job
 from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.aggregator.jobs.pretrained import layout
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
+from bitfleet.aggregator.jobs.shared_job import inherit
 from bitfleet.aggregator.jobs.stored_jobs import StoredJob, stored_jobs
 from bitfleet.aggregator.models import initial_model
 from bitfleet.aggregator.models.initial_model import is_other_network

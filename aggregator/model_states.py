@@ -9,7 +9,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, Field
 
-from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.protocol.classifier.gain import Change
 

@@ -11,9 +11,9 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError, CommandRefused, Fault
 from bitfleet.aggregator.jobs import defaults
-from bitfleet.aggregator.jobs.inheritance import inherit
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.jobs.shared_job import inherit
 from bitfleet.aggregator.members import display_names, joining
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, initial_model, ratings, versions

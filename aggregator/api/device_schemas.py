@@ -7,7 +7,7 @@ from pydantic import BaseModel, Field, computed_field
 from bitfleet.aggregator.api.day_views import DayView
 from bitfleet.aggregator.api.gains import GainView
 from bitfleet.aggregator.api.running import RunningModel
-from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.problems import Cause, Exclusion
 from bitfleet.protocol.costs.budget import IN_WATT_HOURS, MAINS_J_PER_DAY
 

@@ -16,8 +16,8 @@ from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models import evaluation, export_set, forgotten, quantizing, versions
 from bitfleet.aggregator.models.export_order import BoardCost, Order, Reading
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.rungs import standing
-from bitfleet.aggregator.planner.versions.freshness import Freshness
+from bitfleet.aggregator.planner.judging import Freshness
+from bitfleet.aggregator.planner.rungs import ranking
 from bitfleet.aggregator.planner.waits import LEAF, Wait, Why, some_of
 from bitfleet.aggregator.rounds import eligibility, schedulers
 from bitfleet.aggregator.scheduler import ladder
@@ -191,7 +191,7 @@ def _can_advance(view: FleetView, row: Model, assessed: Freshness) -> bool:
 
 def _best(session: JobSession, job: Job, rows: Mapping[str, Model], context: JobContext | None) -> ExportPlan:
     statuses = status.of_rungs(session, job, (row.rung for row in rows.values()))
-    accuracies = standing.credited_accuracies(statuses)
+    accuracies = ranking.credited_accuracies(statuses)
     objections = {name: each.blocked_reason for name, each in statuses.items() if each.blocked_reason}
     assessed = {name: status.assess_version(session, row, context) for name, row in rows.items()}
 

@@ -19,9 +19,9 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models import evaluation, exports, versions
 from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.records import Alternative
 from bitfleet.aggregator.planner.rungs.reasons import Blocked
-from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.scheduler.ladder import activity, flipping, requests, status
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession

@@ -22,7 +22,7 @@ from bitfleet.aggregator.health import Kind, accuracy
 from bitfleet.aggregator.health.accuracy import Incident
 from bitfleet.aggregator.models import evaluation, forgotten, ratings
 from bitfleet.aggregator.models.evaluation import Evaluation
-from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.scheduler import quarantine

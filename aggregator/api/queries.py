@@ -23,12 +23,11 @@ from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.models import classes, deployed, evaluation, versions
 from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.models.deployed import MOST_GAINING_DEVICES
-from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner import budgets, round_cost, team
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING
-from bitfleet.aggregator.planner.trainers import cost, team
-from bitfleet.aggregator.planner.trainers.eligibility import Exclusions
+from bitfleet.aggregator.planner.selection import Exclusions
 from bitfleet.aggregator.rounds import eligibility, kinds
 from bitfleet.aggregator.rounds.kinds import masked_solve, tune
 from bitfleet.aggregator.scheduler import balance, quarantine, trainers
@@ -165,7 +164,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         update_fp32_bytes=fp32_bytes,
         spent_in_a_day_mj=spent_in_a_day_mj(session, name, now),
         training_budget_j_per_day=balance.training_limit_j(session, name),
-        stated_training_j_per_day=cost.stated_training_j(row),
+        stated_training_j_per_day=round_cost.stated_training_j(row),
         trained_in_a_day_mj=spent_in_a_day_mj(session, name, now, balance.ROUND_PURPOSES),
         gain=gains.of_device(session, context, row),
         network_advice=network_advice.advise(session, context, [row]),

@@ -7,7 +7,7 @@ from sqlalchemy import func, select
 from bitfleet.aggregator.api.round_results import RoundResult, bits_per_value
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import evaluation
-from bitfleet.aggregator.planner.versions.accuracy import Basis
+from bitfleet.aggregator.planner.accuracy import Basis
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.train import Train
 from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of, terms_of

@@ -9,7 +9,7 @@ from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import deployed, evaluation, exports
 from bitfleet.aggregator.models.evaluation import fine_tuned_without
-from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.storage import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model

@@ -19,8 +19,8 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import PORTION
 from bitfleet.aggregator.health import Problem, headline, labels
 from bitfleet.aggregator.health.maintenance import retention
+from bitfleet.aggregator.jobs import privacy as accountant
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.privacy import accountant
 from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import deployed, evaluation, versions
 from bitfleet.aggregator.models.evaluation import Evaluation

@@ -15,8 +15,8 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models import evaluation, quantizing
 from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.accuracy import Basis
 from bitfleet.aggregator.planner.rungs import advice
-from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.costs.cost_model import daily_j

@@ -47,8 +47,8 @@ from bitfleet.aggregator.commands.day_tables import day_table, detailed_table, r
 from bitfleet.aggregator.commands.fleet import first_device
 from bitfleet.aggregator.commands.gains import gain_lines
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo
+from bitfleet.aggregator.planner.rungs.advice import describe_savings
 from bitfleet.aggregator.planner.rungs.measurements import described
-from bitfleet.aggregator.planner.rungs.savings import credited
 from bitfleet.common.number_formats import plural, size
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import console, say, shown
@@ -201,7 +201,7 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
         *gain_lines(device.get("gain")),
         *([shown(device["turns"])] if device.get("turns") else []),
         detailed_table(device.get("day"), choice, accuracies, named),
-        *map(shown, (*credited(choice, named), *objections)),
+        *map(shown, (*describe_savings(choice, named), *objections)),
         *map(shown, described(DeviceInfo.view(device["birth"]), device["precision"])),
         shown(accuracy_basis(choice) + (" In the bars, │ is the budget." if device.get("day") else "")),
     ]

@@ -13,8 +13,8 @@ from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models.version_files import feature_shape
+from bitfleet.aggregator.planner.bits.choice import trial
 from bitfleet.aggregator.planner.bits.policy import Downlink
-from bitfleet.aggregator.planner.bits.recipes import trial
 from bitfleet.aggregator.planner.rungs.options import Common
 from bitfleet.common.entry_points import load_installed
 from bitfleet.common.number_formats import figure, plural, size, span

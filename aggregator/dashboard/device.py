@@ -53,9 +53,9 @@ from bitfleet.aggregator.health.problem import WORDINGS
 from bitfleet.aggregator.members.rollout import RolloutState
 from bitfleet.aggregator.models import forgotten
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
+from bitfleet.aggregator.planner.rungs.advice import describe_savings
 from bitfleet.aggregator.planner.rungs.measurements import described
-from bitfleet.aggregator.planner.rungs.savings import credited
-from bitfleet.aggregator.planner.trainers.eligibility import ENERGY
+from bitfleet.aggregator.planner.selection import ENERGY
 from bitfleet.aggregator.problems import Cause, Exclusion
 from bitfleet.aggregator.scheduler import energy_ledger
 from bitfleet.aggregator.storage.history import DAY_S
@@ -382,7 +382,7 @@ def _comparison(view: View) -> None:
         objections = not_offered(
             {named(need.precision): need.objection for need in choice.barred if not need.is_pending}
         )
-        savings = credited(choice, named)
+        savings = describe_savings(choice, named)
         for note in (
             *objections,
             *savings,

@@ -13,8 +13,8 @@ from bitfleet.aggregator.dashboard.parts import Column, box, card, choice, discl
 from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import forgotten
 from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.rungs.reasons import Blocked
-from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export

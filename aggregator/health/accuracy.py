@@ -10,7 +10,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import NAMED, job_option, subject
 from bitfleet.aggregator.models import classes, exports, forgotten, ratings, versions
-from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop
+from bitfleet.aggregator.planner.accuracy import FALL_POINTS, Drop
 from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.storage import audit, columns

@@ -9,7 +9,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.maintenance.retention import describe_loss, describe_remedy
 from bitfleet.aggregator.health.problem import subject
-from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
+from bitfleet.aggregator.jobs.job import missing_plugins
 from bitfleet.aggregator.models import classes, quantizing, versions
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.inputs import TOP

@@ -17,8 +17,8 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import job_option, subject
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.trainers.eligibility import AT_WORK, ENERGY
-from bitfleet.aggregator.planner.versions.freshness import Change
+from bitfleet.aggregator.planner.judging import Change
+from bitfleet.aggregator.planner.selection import AT_WORK, ENERGY
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.rounds import eligibility, schedulers

@@ -15,7 +15,7 @@ from bitfleet.aggregator.health.problem import NAMED, job_option, subject
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.models.classes.growing import COMMAND, GrowingList
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.versions.objections import Objection
+from bitfleet.aggregator.planner.records import Objection
 from bitfleet.aggregator.planner.waits import LEAF, some_of
 from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.scheduler.ladder import collected_sums, label_check

@@ -30,7 +30,7 @@ from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.records import DeviceChoice, read_fault
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
-from bitfleet.aggregator.planner.trainers.eligibility import UNABLE
+from bitfleet.aggregator.planner.selection import UNABLE
 from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.rounds import eligibility, leaves, masked
 from bitfleet.aggregator.scheduler import balance, tasks

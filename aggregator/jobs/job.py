@@ -6,12 +6,11 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from bitfleet.aggregator.jobs.checked import Numbers, Precisions, Texts, checked
+from bitfleet.aggregator.jobs.checked import CLASSIFIER, Numbers, Precisions, PrivateTable, Texts, checked
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.jobs.pretrained.layout import has_layout
-from bitfleet.aggregator.jobs.private import CLASSIFIER, PrivateTable
 from bitfleet.aggregator.jobs.strategies import FromScratch, Masked, Pretrained, Private, Strategy
-from bitfleet.aggregator.merge import MAX_UPDATES, learning_rate, optimizers
+from bitfleet.aggregator.merge import MAX_UPDATES, optimizers
 from bitfleet.aggregator.merge.outliers import OFF, Strikes
 from bitfleet.aggregator.merge.robust import MEAN, Merging
 from bitfleet.aggregator.planner.bits.policy import Downlink
@@ -21,15 +20,17 @@ from bitfleet.aggregator.planner.rungs.choice import POLICIES
 from bitfleet.common.hours import Hours
 from bitfleet.export.arithmetic import require_supported
 from bitfleet.export.errors import ExportError
-from bitfleet.protocol import networks
+from bitfleet.protocol import networks, plugins
 from bitfleet.protocol.classifier.class_names import class_list_error
 from bitfleet.protocol.classifier.feature_sums import MAX_INPUTS
+from bitfleet.protocol.codec.base import FALLBACK_RECIPE
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE, Recipe
 from bitfleet.protocol.costs.traffic import CELL, USUAL_KM, Link, link_of
 from bitfleet.protocol.model.architecture import Architecture, Norm
 from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
 from bitfleet.protocol.model.precision import FP32, MAX_PROFILES, Precision
 from bitfleet.protocol.model.rungs import Resized, network_of, network_title
+from bitfleet.protocol.plugins import Kind
 from bitfleet.protocol.privacy import votes
 from bitfleet.protocol.wire.messages import MAX_HELPERS, MAX_RUNGS
 
@@ -76,7 +77,7 @@ class Job:
     precisions: Precisions = DEFAULT_PRECISIONS
     epochs: Annotated[int, Field(ge=1, le=1000)] = 1
     batch: Annotated[int, Field(ge=1, le=4096)] = 32
-    learning_rate: Annotated[float, Field(gt=0, le=10)] = 0.1
+    optimizers: Annotated[float, Field(gt=0, le=10)] = 0.1
     learning_rate_decay: Annotated[float, Field(gt=0, le=1)] = 1.0
     min_devices: Annotated[int, Field(ge=1)] = 1
     quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
@@ -481,9 +482,9 @@ class Job:
         if self.learning_rate_schedule == DECAY:
             return self.learning_rate * float(self.learning_rate_decay ** (training - 1))
         if self.rounds:
-            return self.learning_rate * learning_rate.of_known_length(training, self.rounds)
+            return self.learning_rate * optimizers.rate_of_known_length(training, self.rounds)
         share = min(1.0, last / self.learning_rate) if last else 1.0
-        return self.learning_rate * learning_rate.by_progress(share, losses, self.network.classes)
+        return self.learning_rate * optimizers.rate_by_progress(share, losses, self.network.classes)
 
     def quorum_of(self, offered: int) -> int:
         """Return how many accepted updates a round needs at its deadline. `per_round` caps `offered`."""
@@ -501,3 +502,21 @@ def _require_parses(name: str, value: str, parse: Callable[[str], object], prefi
 def _require(name: str, value: object, ok: bool, expected: str) -> None:
     if not ok:
         raise ValueError(f"job {name} = {value!r}: expected {expected}")
+
+
+# --- the plug-ins that a job's settings name, and the recipe that replaces a codec where it is missing ---
+
+
+def missing_plugins(job: Job) -> list[tuple[Kind, str]]:
+    """List the job's plug-ins that this aggregator cannot use."""
+    settings = {Kind.CODEC: " ".join(job.all_recipes), Kind.MERGE_RULE: job.merge, Kind.BIT_POLICY: job.rates}
+    named = {(kind, name) for kind, text in settings.items() for name in plugins.SETTING.findall(text)}
+    return [(kind, name) for kind, name in sorted(named) if plugins.why_missing(kind, name)]
+
+
+def usable_recipe(recipe: str, codecs: Collection[str]) -> str:
+    """Return a recipe, or the default if it is a plug-in that this aggregator or a device with these `codecs` lacks."""
+    parsed = Recipe.parse(recipe)
+    if parsed.is_plugin and (not parsed.stages <= set(codecs) or plugins.why_missing(Kind.CODEC, parsed.quantizer)):
+        return FALLBACK_RECIPE
+    return recipe

@@ -1,12 +1,16 @@
-"""Pass job settings from a root aggregator to its leaves, and check that a job can run with leaves."""
+"""Settings that one job passes on to another."""
 
 from collections.abc import Mapping
-from dataclasses import fields
+from contextlib import suppress
+from dataclasses import fields, replace
 from typing import Any, Final
 
+from bitfleet.aggregator.jobs.defaults import required_by
 from bitfleet.aggregator.jobs.job import DEVICES, Job
 from bitfleet.aggregator.merge.robust import Merging
 from bitfleet.aggregator.planner.bits.rates import FIXED
+
+# --- from a root aggregator to its leaves ---
 
 LEFT_TO_ROOT: Final[Mapping[str, Any]] = {"gate_points": 0.0, "min_devices": 1, "hours": "", "unlabelled_pictures": 0}
 """The settings that only the root acts on, with the values that turn them off at a leaf."""
@@ -49,3 +53,30 @@ def _plain(value: Any) -> Any:
     return (
         [item if isinstance(item, (int, float)) else str(item) for item in value] if isinstance(value, tuple) else value
     )
+
+
+# --- from the main job to one that an operator adds, and so gives no settings ---
+
+NEVER_INHERITED: Final = frozenset(
+    {"architecture", "classifier", "classes", "groups", "private", "helpers", "gate"}
+    | {"rounds", "min_devices", "min_per_precision"}
+)
+"""Never inherited: they describe the main job's purpose, its held-out pictures or its number of devices."""
+OF_THE_SITE: Final = frozenset(
+    {"hours", "training_share", "fleet_j_per_day", "allocate", "medium", "distance_km"}
+    | {"gather_s", "deadline_s", "extension_s", "deadline_factor", "quarantine", "quarantine_rest_s"}
+)
+"""Always inherited. All other settings suit only the same network, trained in the same way."""
+
+
+def inherit(job: Job, main: Job) -> Job:
+    """Return an added job with the main job's settings, except those that conflict with its own."""
+    is_alike = (job.architecture, job.classifier) == (main.architecture, main.classifier)
+    of_the_site = OF_THE_SITE - required_by(main.network).keys()
+    for name in (each.name for each in fields(Job)):
+        applies = name in of_the_site or (is_alike and name not in NEVER_INHERITED)
+        value = getattr(main, name)
+        if applies and value != getattr(job, name):
+            with suppress(ValueError):
+                job = replace(job, **{name: value})
+    return job

@@ -1,19 +1,9 @@
-"""Server optimizers: from a round's average Δ to a step of the global weights x.
+"""How far a round moves the model: the server's optimizer, and the devices' learning rate."""
 
-    fedavg        x' = x + Δ
-    fedavgm:β     v' = β·v + Δ                                          x' = x + v'
-    fedadam:η     m' = β₁·m + (1−β₁)·Δ    v' = β₂·v + (1−β₂)·Δ²         x' = x + η·m'/(√v' + τ)
-
-T.-M. H. Hsu, H. Qi, M. Brown, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual
-Classification", 2019, arXiv 1909.06335, for FedAvgM; S. J. Reddi, Z. Charles, M. Zaheer, Z. Garrett, K. Rush,
-J. Konečný, S. Kumar, H. B. McMahan, "Adaptive Federated Optimization", ICLR 2021, arXiv 2003.00295, for FedAdam, with
-their β₁ = 0.9, β₂ = 0.99 and τ = 10⁻³, and, as in the paper, no bias correction. Both start from v = m = 0.
-
-Only weights, gains, offsets and biases are optimized. Moments and activation steps are measurements that belong to one
-precision, so their pooled values are used directly.
-"""
-
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from math import cos, log, pi
+from statistics import fmean
 from typing import ClassVar, Final, Protocol
 
 import numpy as np
@@ -21,6 +11,18 @@ import numpy as np
 from bitfleet.aggregator.merge.global_model import GlobalModel, shared_specs
 from bitfleet.aggregator.merge.partial_sum import split_tensors
 from bitfleet.protocol.model.precision import Float32
+
+# --- server optimizers: from a round's average Δ to a step of the global weights x ---
+#     fedavg        x' = x + Δ     fedavgm:β     v' = β·v + Δ                                          x' = x + v'
+# fedadam:η     m' = β₁·m + (1−β₁)·Δ    v' = β₂·v + (1−β₂)·Δ²         x' = x + η·m'/(√v' + τ)
+#
+# T.-M. H. Hsu, H. Qi, M. Brown, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual
+# Classification", 2019, arXiv 1909.06335, for FedAvgM; S. J. Reddi, Z. Charles, M. Zaheer, Z. Garrett, K. Rush, J.
+# Konečný, S. Kumar, H. B. McMahan, "Adaptive Federated Optimization", ICLR 2021, arXiv 2003.00295, for FedAdam, with
+# their β₁ = 0.9, β₂ = 0.99 and τ = 10⁻³, and, as in the paper, no bias correction. Both start from v = m = 0.
+#
+# Only weights, gains, offsets and biases are optimized. Moments and activation steps are measurements that belong to
+# one precision, so their pooled values are used directly.
 
 FEDAVG: Final = "fedavg"
 BETA_1: Final = 0.9
@@ -112,3 +114,37 @@ def stepped(base: GlobalModel, merged: GlobalModel, optimizer: Optimizer, memory
 
 def _flat(model: GlobalModel) -> Float32:
     return np.concatenate([model.shared[spec.name].reshape(-1) for spec in shared_specs(model.network)])
+
+
+# --- the learning rate schedule `settle`: high while the fleet learns quickly, low afterwards ---
+# If the number of rounds is known, the rate follows half a cosine (I. Loshchilov, F. Hutter, "SGDR: Stochastic Gradient
+# Descent with Warm Restarts", ICLR 2017, arXiv 1608.03983). Otherwise the rate is multiplied by `FALL` whenever the
+# training loss has recently fallen by less than `SLOW` per round.
+
+LOSS_WINDOW: Final = 3
+"""Number of rounds over which losses are averaged, because each round selects different devices."""
+SLOW: Final = 0.05
+FALL: Final = 0.8
+BEGUN: Final = 0.8
+"""The rate stays high until the loss is below this fraction of chance level, as some networks start slowly."""
+LEAST_RATE: Final = 0.02
+"""Minimum fraction of the initial rate: low enough for stable versions, high enough to learn from new pictures."""
+
+
+def rate_of_known_length(number: int, rounds: int) -> float:
+    """Return the fraction of the initial learning rate for training round `number` of `rounds`, counted from 1."""
+    return LEAST_RATE + (1 - LEAST_RATE) * (1 + cos(pi * (number - 1) / rounds)) / 2
+
+
+def rate_by_progress(last: float, losses: Sequence[float], classes: int) -> float:
+    """Return the fraction of the initial learning rate for the next round, given the previous fraction `last`.
+
+    `losses` are the mean training losses of the last rounds, oldest first, in nats; 2·`LOSS_WINDOW` of them are used.
+    """
+    if len(losses) < 2 * LOSS_WINDOW:
+        return last
+    before = fmean(losses[-2 * LOSS_WINDOW : -LOSS_WINDOW])
+    now = fmean(losses[-LOSS_WINDOW:])
+    has_begun = now < BEGUN * log(classes)
+    is_slow = now > before * (1 - SLOW) ** LOSS_WINDOW
+    return max(LEAST_RATE, last * FALL) if has_begun and is_slow else last

@@ -17,8 +17,7 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import draft
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
-from bitfleet.aggregator.merge.trained_part import part_of
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload, part_of
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession

@@ -13,8 +13,8 @@ from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import evaluation, versions
 from bitfleet.aggregator.models.evaluation import is_trusted
+from bitfleet.aggregator.planner.accuracy import Basis, ModelAccuracy
 from bitfleet.aggregator.planner.records import read_stage
-from bitfleet.aggregator.planner.versions.accuracy import Basis, ModelAccuracy
 from bitfleet.aggregator.storage import columns, stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model

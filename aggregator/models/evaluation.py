@@ -21,8 +21,8 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import classes, scores, versions
+from bitfleet.aggregator.planner.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
 from bitfleet.aggregator.planner.records import read_answers
-from bitfleet.aggregator.planner.versions.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
 from bitfleet.aggregator.storage import columns, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model

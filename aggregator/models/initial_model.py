@@ -21,7 +21,7 @@ from bitfleet.aggregator.jobs import defaults
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit, layout
 from bitfleet.aggregator.jobs.pretrained import network as pretrained
-from bitfleet.aggregator.jobs.pretrained.network import SPARE, Repository, _weights_in
+from bitfleet.aggregator.jobs.pretrained.network import SPARE, Repository, weights_in
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from bitfleet.aggregator.models import backbone, versions
@@ -120,7 +120,7 @@ def origin_of(path: Path) -> str:
     """Identify a starting point by its name on the hub or its file's SHA-256. Empty if the file is gone."""
     if repository := pretrained.repository_of(path):
         return repository.name
-    file = _weights_in(path) if path.is_dir() else path
+    file = weights_in(path) if path.is_dir() else path
     if not file.is_file():
         return ""
     with file.open("rb") as content:

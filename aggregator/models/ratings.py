@@ -15,8 +15,8 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs import shared_job
 from bitfleet.aggregator.models import evaluation, exports, scores, versions
 from bitfleet.aggregator.models.evaluation import Evaluation
+from bitfleet.aggregator.planner.accuracy import FALL_POINTS, Drop, Rating
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop, Rating
 from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.store import JobSession

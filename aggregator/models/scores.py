@@ -12,14 +12,7 @@ import numpy as np
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import test_pictures, versions
-from bitfleet.aggregator.planner.versions.accuracy import (
-    ModelAccuracy,
-    Result,
-    Results,
-    estimate,
-    on_test_pictures,
-    paired_with,
-)
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy, Result, Results, estimate, on_test_pictures, paired_with
 from bitfleet.aggregator.storage import entries, stored_devices, stored_models, stored_tasks
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession

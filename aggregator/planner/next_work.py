@@ -12,9 +12,9 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Final
 
+from bitfleet.aggregator.planner.judging import Judgement, judge
 from bitfleet.aggregator.planner.runs import Kind, Run, next_run
 from bitfleet.aggregator.planner.snapshot import PausedRound, RungState, Snapshot, Version
-from bitfleet.aggregator.planner.versions.candidates import Judgement, judge
 from bitfleet.aggregator.planner.waits import Wait, Why
 
 LEAST_HELD_BACK: Final = 8

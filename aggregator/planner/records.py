@@ -6,10 +6,11 @@ the same fields for SQL.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from types import MappingProxyType
 from typing import Any, Final, Never, Self, dataclass_transform
 
+from bitfleet.protocol.classifier.conflicts import Cause
 from bitfleet.protocol.costs.limits import ENERGY
 from bitfleet.protocol.costs.picture_price import reading_mj_at
 from bitfleet.protocol.stored import from_stored
@@ -444,3 +445,36 @@ class DeviceChoice(Record):
 
     def alternative(self, precision: str) -> Alternative | None:
         return next((each for each in self.alternatives if each.precision == precision), None)
+
+
+# --- what the fleet objects to in the labels of a device or a leaf, and what the owner has accepted ---
+
+
+@dataclass(frozen=True, slots=True)
+class Objection:
+    """A conflict of one sender's labels. Unless it `is_held_back`, they are learned nevertheless.
+
+    Attributes:
+        sender: a device, or `reasons.LEAF` and the name of a leaf aggregator.
+        opponent: the only other sender, in a fleet of two.
+    """
+
+    sender: str
+    cause: Cause
+    labels: tuple[int, ...]
+    is_held_back: bool
+    since: float
+    opponent: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Acceptances:
+    """The classes of each sender that are learned in spite of a conflict. `count` grows with each acceptance."""
+
+    count: int = 0
+    labels: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+
+    def covers(self, objection: Objection) -> bool:
+        """Accepting one of two devices that disagree also ends the warning about the other."""
+        senders = [objection.sender] if objection.is_held_back else [objection.sender, objection.opponent]
+        return any(set(objection.labels) <= set(self.labels.get(sender, ())) for sender in senders)

@@ -4,9 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
+from bitfleet.aggregator.planner.judging import Comparison, MissingData
 from bitfleet.aggregator.planner.runs import LastRun
-from bitfleet.aggregator.planner.versions.candidates import Comparison
-from bitfleet.aggregator.planner.versions.coverage import MissingData
 from bitfleet.protocol.classifier.held_out import Score
 
 

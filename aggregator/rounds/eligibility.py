@@ -1,4 +1,4 @@
-"""Read what `aggregator.planner.trainers.eligibility` asks about devices, and log whom it excludes."""
+"""Read what `aggregator.planner.selection` asks about devices, and log whom it excludes."""
 
 import logging
 import time
@@ -16,10 +16,10 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.inputs import DeviceState
+from bitfleet.aggregator.planner.round_cost import Account
 from bitfleet.aggregator.planner.rungs.choice import why_no_precision
 from bitfleet.aggregator.planner.rungs.reasons import NoPrecision
-from bitfleet.aggregator.planner.trainers.cost import Account
-from bitfleet.aggregator.planner.trainers.eligibility import ROUTINE, Exclusions, exclusions, may_take_part
+from bitfleet.aggregator.planner.selection import ROUTINE, Exclusions, exclusions, may_take_part
 from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind

@@ -22,7 +22,7 @@ from bitfleet.aggregator.jobs.job import DEVICES
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.outliers import find_outliers
 from bitfleet.aggregator.models import classes, forgotten, ratings, versions
-from bitfleet.aggregator.planner.versions.regressions import Drop, Rating
+from bitfleet.aggregator.planner.accuracy import Drop, Rating
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, Update

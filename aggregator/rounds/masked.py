@@ -19,7 +19,7 @@ from sqlalchemy import select, update
 
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.privacy.accountant import values_of
+from bitfleet.aggregator.jobs.privacy import values_of
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import move

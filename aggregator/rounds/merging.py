@@ -12,14 +12,13 @@ from typing import Final
 import numpy as np
 
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.privacy.accountant import Noise
+from bitfleet.aggregator.jobs.privacy import Noise
 from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
-from bitfleet.aggregator.merge.robust.clipping import whole_norm
-from bitfleet.aggregator.merge.robust.settling import Fetch
+from bitfleet.aggregator.merge.partial_sum import VoteSum
+from bitfleet.aggregator.merge.robust import Entry, Fetch, Merging, merge_robustly
+from bitfleet.aggregator.merge.rules import whole_norm
 from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
-from bitfleet.aggregator.merge.vote_sum import VoteSum
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.bits.policy import Reach
 from bitfleet.aggregator.scheduler import tasks

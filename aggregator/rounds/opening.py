@@ -10,9 +10,9 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator import draft as draft_module
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.planner import selection
 from bitfleet.aggregator.planner.bits.policy import BudgetError
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.trainers import selection
 from bitfleet.aggregator.rounds import eligibility, kinds, leaves, masked, schedulers
 from bitfleet.aggregator.rounds.masked import Masking
 from bitfleet.aggregator.rounds.moves import ACCEPTING, move

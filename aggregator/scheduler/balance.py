@@ -11,10 +11,9 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.devices import training_budgets
-from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner import budgets, round_cost
+from bitfleet.aggregator.planner.round_cost import COST_KNOWN_S, Account, stated_training_j
 from bitfleet.aggregator.planner.rungs.reasons import FLEET_ENERGY
-from bitfleet.aggregator.planner.trainers import cost
-from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S, Account, stated_training_j
 from bitfleet.aggregator.scheduler import energy_ledger
 from bitfleet.aggregator.scheduler.energy_ledger import Spent, spent_by_job
 from bitfleet.aggregator.storage import columns, entries
@@ -56,7 +55,7 @@ class Reading(NamedTuple):
             used_j=use.used_j,
             received_at=device.report.received_at,
             sync_s=device.info_or_blank.sync_s,
-            own_training_j=cost.stated_training_j(device),
+            own_training_j=round_cost.stated_training_j(device),
         )
 
     def is_current(self, now: float) -> bool:

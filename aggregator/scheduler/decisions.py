@@ -14,7 +14,7 @@ from bitfleet.aggregator.models import backbone, exports, quantizing, versions
 from bitfleet.aggregator.planner import next_work
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.next_work import Action, Plan, next_action, reasons
-from bitfleet.aggregator.planner.rungs import choice, standing
+from bitfleet.aggregator.planner.rungs import choice, ranking
 from bitfleet.aggregator.planner.rungs.choice import Assignment
 from bitfleet.aggregator.planner.rungs.ladder import LadderMenu
 from bitfleet.aggregator.planner.rungs.profiles import Profiles
@@ -85,7 +85,7 @@ def choose_all_again(session: JobSession, context: JobContext) -> set[str]:
     is_large = stored_devices.count_members(session) > (devices.PORTION if job.chooses_together else devices.PER_TURN)
     statuses = status.of_rungs(session, job, requests.unlisted_fixed_rungs(session, job))
     shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
-    shape += [(name, standing.objections_for(statuses, name)) for name in statuses]
+    shape += [(name, ranking.objections_for(statuses, name)) for name in statuses]
     shape += [(each.leads, each.is_trained) for each in statuses.values()]
     if is_large and shape == context.chosen_for:
         return set()

@@ -18,6 +18,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import backbone, classes, quantizing, versions
 from bitfleet.aggregator.planner import capabilities, runs
 from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
+from bitfleet.aggregator.planner.judging import Outcome
 from bitfleet.aggregator.planner.rungs.choice import Menu, Others, RungSnapshot
 from bitfleet.aggregator.planner.rungs.ladder import Ladder, LadderMenu
 from bitfleet.aggregator.planner.rungs.profiles import Profiles
@@ -25,7 +26,6 @@ from bitfleet.aggregator.planner.rungs.reasons import FLEET_ENERGY, FLEET_UPLINK
 from bitfleet.aggregator.planner.rungs.traffic import MONTH_DAYS, Month, OwnLabels, Traffic
 from bitfleet.aggregator.planner.runs import LastRun
 from bitfleet.aggregator.planner.snapshot import EnergyWaits, PausedRound, RungState, Snapshot, Version
-from bitfleet.aggregator.planner.versions.candidates import Outcome
 from bitfleet.aggregator.planner.waits import LEAF, Ending
 from bitfleet.aggregator.scheduler import ladder, trainers
 from bitfleet.aggregator.scheduler.ladder import (

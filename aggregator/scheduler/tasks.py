@@ -12,8 +12,7 @@ import numpy as np
 from sqlalchemy import ColumnElement, Select, bindparam, func, select
 
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.plugin_settings import usable_recipe
+from bitfleet.aggregator.jobs.job import Job, usable_recipe
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.models.base_models import BaseModel

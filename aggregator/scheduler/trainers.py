@@ -19,12 +19,11 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.devices import decline_detail, decline_reason
 from bitfleet.aggregator.jobs.pretrained.credit import last_move
 from bitfleet.aggregator.merge import MAX_UPDATES
-from bitfleet.aggregator.planner import capabilities, runs
+from bitfleet.aggregator.planner import capabilities, runs, team
+from bitfleet.aggregator.planner.round_cost import COST_KNOWN_S, Account, PassCost, RoundCosts, top_inference_j
 from bitfleet.aggregator.planner.runs import Schedule
 from bitfleet.aggregator.planner.snapshot import Trainers
-from bitfleet.aggregator.planner.trainers import team, workload
-from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S, Account, PassCost, RoundCosts, top_inference_j
-from bitfleet.aggregator.planner.trainers.team import Elsewhere, Team, describe_left_out
+from bitfleet.aggregator.planner.team import Elsewhere, Team, describe_left_out
 from bitfleet.aggregator.scheduler import balance
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.scheduler.view import FleetView, Step
@@ -228,7 +227,7 @@ def mean_steps(session: JobSession, context: JobContext, sharing: Step, place: S
         return left_j == inf or total_j(session, context, sharing.devices, sharing.rung, passes) <= left_j
 
     costs = read_costs(session, context, sharing.devices, sharing.rung)
-    return workload.mean_steps_of(costs, sharing.devices, sharing.at_leaves, place, fleet_affords)
+    return team.mean_steps_of(costs, sharing.devices, sharing.at_leaves, place, fleet_affords)
 
 
 def steps_by_device(
@@ -237,7 +236,7 @@ def steps_by_device(
     names = [row.id for row in rows]
 
     def divide() -> dict[str, int]:
-        return workload.steps_by_device(costs, rows, mean, _last_passes(session, context, names))
+        return team.steps_by_device(costs, rows, mean, _last_passes(session, context, names))
 
     return draft.once((steps_by_device, costs.rung, mean, *names), divide)
 

@@ -11,16 +11,15 @@ from sqlalchemy import func, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.plugin_settings import usable_recipe
+from bitfleet.aggregator.jobs.job import Job, usable_recipe
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models import classes
+from bitfleet.aggregator.planner import selection
+from bitfleet.aggregator.planner.accuracy import Drop
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.rungs.reasons import FLEET_UPLINK
 from bitfleet.aggregator.planner.runs import Run
-from bitfleet.aggregator.planner.trainers import selection
-from bitfleet.aggregator.planner.trainers.selection import REMEMBERED, History
-from bitfleet.aggregator.planner.versions.regressions import Drop
+from bitfleet.aggregator.planner.selection import REMEMBERED, History
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import tasks
 from bitfleet.aggregator.scheduler.tasks import trains_everything

@@ -17,7 +17,7 @@ from bitfleet.aggregator.config import Config, ConfigError, SecondaryJob
 from bitfleet.aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
 from bitfleet.aggregator.health.maintenance import conversion
 from bitfleet.aggregator.jobs import defaults, shared_job
-from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
+from bitfleet.aggregator.jobs.job import missing_plugins
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.models import classes, deployed, evaluation, initial_model, ratings
 from bitfleet.aggregator.rounds import closing, eligibility, kinds, leaf, leaves, new_features, opening

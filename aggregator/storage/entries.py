@@ -11,8 +11,8 @@ from typing import Any, Final, Generic, TypeVar
 from pydantic import TypeAdapter
 from sqlalchemy import Select, bindparam, delete, select
 
-from bitfleet.aggregator.planner.versions.flips import Decision
-from bitfleet.aggregator.planner.versions.objections import Acceptances, Objection
+from bitfleet.aggregator.planner.flips import Decision
+from bitfleet.aggregator.planner.records import Acceptances, Objection
 from bitfleet.aggregator.storage.queries import as_dict, once_per_reading
 from bitfleet.aggregator.storage.store import ONLY_READS, JobSession
 from bitfleet.aggregator.storage.tables import KeyValue

@@ -5,7 +5,7 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, Select, exists, func, select
 
-from bitfleet.aggregator.planner.versions.urgency import BudgetedDevice
+from bitfleet.aggregator.planner.budgets import BudgetedDevice
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.queries import OWN_JOB, as_dict, as_first, as_rows, as_set
 from bitfleet.aggregator.storage.store import JobSession

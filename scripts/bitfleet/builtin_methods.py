@@ -5,8 +5,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.aggregator.merge.robust import Merging, clipping
-from bitfleet.aggregator.merge.robust.settling import squares_of
+from bitfleet.aggregator.merge import rules
+from bitfleet.aggregator.merge.robust import Merging, squares_of
 from bitfleet.aggregator.planner.bits.policy import PolicyInput, Prices
 from bitfleet.aggregator.planner.bits.rates import AdaQuantFl, DAdaQuant, FedDq, policy
 from bitfleet.errors import Error, as_error
@@ -28,13 +28,13 @@ class BuiltinRule(MergeRule):
     def merge(self, updates: npt.NDArray[np.float32], pictures: npt.NDArray[np.int64]) -> npt.NDArray[Any]:
         merging = self._merging
         updates_KN = np.array(updates, dtype=np.float64)
-        updates_KN *= clipping.factors(np.linalg.norm(updates_KN, axis=1), merging.clip)[:, None]
+        updates_KN *= rules.factors(np.linalg.norm(updates_KN, axis=1), merging.clip)[:, None]
         if coordinates := merging.coordinates:
             return coordinates.settle(np.ascontiguousarray(updates_KN.T))
         if selection := merging.selection:
             chosen = selection.chosen(selection.scores(squares_of(updates_KN @ updates_KN.T)))
             return np.asarray(updates_KN[chosen].mean(axis=0))
-        weights = list(pictures) if merging.is_plain else clipping.weights(list(pictures))
+        weights = list(pictures) if merging.is_plain else rules.weights(list(pictures))
         return np.asarray(np.average(updates_KN, axis=0, weights=weights))
 
 

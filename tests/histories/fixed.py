@@ -14,8 +14,8 @@ from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 from support.inputs.strategies import random_tensors
 
 from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.jobs.checked import Private
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.private import Private
 from bitfleet.edge.agent.tasks import vote
 from bitfleet.protocol.model.architecture import Norm
 from bitfleet.protocol.model.precision import parse_several

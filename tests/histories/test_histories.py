@@ -22,8 +22,7 @@ from support.commands.documents import ROOT
 from support.servers.programs import needs
 
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.planner.versions.coverage import covers
-from bitfleet.aggregator.planner.versions.freshness import Change, Freshness
+from bitfleet.aggregator.planner.judging import Change, Freshness, covers
 from bitfleet.aggregator.scheduler.ladder import collected_sums, forgetting, status
 from bitfleet.edge.agent.policy import Course
 

@@ -14,7 +14,7 @@ PLANTED = {
     "pretrained": "patch('bitfleet.aggregator.planner.runs.RATE', 0.151)",
     "masked": "patch('bitfleet.protocol.classifier.ridge.RIDGE', 0.11)",
     "from-scratch": "patch('bitfleet.aggregator.rounds.kinds.train._learning_rate', return_value=0.09)",
-    "private": "patch('bitfleet.aggregator.jobs.privacy.accountant.step_for', return_value=0.31)",
+    "private": "patch('bitfleet.aggregator.jobs.privacy.step_for', return_value=0.31)",
     "leaves": "patch('bitfleet.protocol.classifier.ridge.SHARPNESS', 12.5)",
 }
 PROGRAM = """

@@ -21,7 +21,7 @@ from support.fleets.mask_helpers import add_up, answer, with_helpers
 from support.fleets.solved_fleet import SOLVED, joined
 from support.servers.programs import needs, skip_outside_ci
 
-from bitfleet.aggregator.jobs.private import Private
+from bitfleet.aggregator.jobs.checked import Private
 from bitfleet.aggregator.storage.tables import Round, Update
 from bitfleet.export.calibration import synthetic
 from bitfleet.protocol.wire.envelope import Stamp

@@ -16,7 +16,7 @@ from sqlalchemy import delete, func, select
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import backbone, ratings, versions
 from bitfleet.aggregator.planner import runs
-from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S
+from bitfleet.aggregator.planner.round_cost import COST_KNOWN_S
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.tasks import mark_missed
 from bitfleet.aggregator.storage import columns, history, stored_tasks

@@ -6,7 +6,7 @@ from typing import Final
 
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.jobs.pretrained import network
-from bitfleet.aggregator.jobs.pretrained.model_card import CARD, licence_beside, licence_in
+from bitfleet.aggregator.jobs.pretrained.network import CARD, licence_beside, licence_in
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.export.card_facts import PRETRAINED, PRETRAINED_LICENCE

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self
 
 import numpy as np
+import yaml
 
 from bitfleet.aggregator.errors import StartError, of_file
 from bitfleet.aggregator.jobs.pretrained.layout import with_layout
-from bitfleet.aggregator.jobs.pretrained.model_card import CARD, licence_beside, licence_in
 from bitfleet.aggregator.jobs.pretrained.retry_limit import RetryLimit, WaitTooLong
 from bitfleet.common.number_formats import span
 from bitfleet.export.errors import ExportError
@@ -40,6 +40,46 @@ from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED
 from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
 from bitfleet.protocol.networks.pretrained import Source
 from bitfleet.protocol.networks.spec import CLASSIFIER
+from bitfleet.protocol.text import printable
+
+# --- the licence in a model card: the YAML at the top of a repository's README.md ---
+
+CARD: Final = "README.md"
+MAX_CHARACTERS: Final = 200_000
+"""The YAML of a card with many benchmark results is half as long."""
+MAX_LICENCE: Final = 200
+_FRONT_MATTER: Final = re.compile(r"(?:\s*---[ \t]*\n)?(.*?)(?:^---|\Z)", re.DOTALL | re.MULTILINE)
+_LICENCE_LINES: Final = re.compile(r"^licen[sc]e(?:_name)?:.*(?:\n[ -].*)*", re.MULTILINE)
+
+
+def licence_beside(start: Path) -> str:
+    """Return the licence in the card of a folder, or of a file's folder. Empty if there is none."""
+    card = start / CARD if start.is_dir() else start.with_name(CARD)
+    try:
+        return licence_in(card) if card.is_file() else ""
+    except OSError:
+        return ""
+
+
+def licence_in(card: Path) -> str:
+    """Only the licence's own lines are parsed, so that a mistake elsewhere in the card does not lose it."""
+    with card.open(encoding="utf-8-sig", errors="replace") as file:
+        front = _FRONT_MATTER.match(file.read(MAX_CHARACTERS))
+    try:
+        facts = yaml.safe_load("\n".join(_LICENCE_LINES.findall(front[1] if front else "")))
+    except (yaml.YAMLError, ValueError, RecursionError):
+        return ""
+    if not isinstance(facts, dict):
+        return ""
+    names = _texts(facts.get("license") or facts.get("licence"))
+    if own_names := _texts(facts.get("license_name")):
+        names = [name for name in names if name != "other"] + own_names
+    return printable(", ".join(dict.fromkeys(names)))[:MAX_LICENCE]
+
+
+def _texts(value: object) -> list[str]:
+    return [each.strip() for each in (value if isinstance(value, list) else [value]) if isinstance(each, str)]
+
 
 MAIN: Final = "main"
 _PART: Final = r"[A-Za-z0-9][\w.-]*"
@@ -248,7 +288,7 @@ def is_checkpoint(start: Path) -> bool:
     return start.name.lower().endswith(_CHECKPOINTS) and not start.is_dir()
 
 
-def _weights_in(folder: Path) -> Path:
+def weights_in(folder: Path) -> Path:
     """Return the path of a folder's weights, which may be missing."""
     is_older = (folder / _OLDER_WEIGHTS).is_file() and not (folder / WEIGHTS).is_file()
     return folder / (_OLDER_WEIGHTS if is_older else WEIGHTS)
@@ -306,7 +346,7 @@ def pinned_weights(source: Source) -> Path:
 
 
 def _of_folder(folder: Path) -> Pretrained:
-    weights = _weights_in(folder)
+    weights = weights_in(folder)
     for file in (folder / CONFIG, weights):
         if not file.is_file():
             raise StartError(

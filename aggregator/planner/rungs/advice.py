@@ -1,23 +1,26 @@
-"""The budgets that every screen advises: the smallest that works, and the one that avoids a large loss of accuracy.
+"""What every screen advises about a device's energy: which budget it needs, and what each rung saves."""
 
-Both follow from what each precision would cost a device, and never from the budget that it has.
-"""
-
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import log
 from typing import Final
 
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.budgets import expected_waiting_j
 from bitfleet.aggregator.planner.inputs import DeviceState
-from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
+from bitfleet.aggregator.planner.records import Alternative, DeviceChoice, Saving
 from bitfleet.aggregator.planner.rungs import reasons
+from bitfleet.aggregator.planner.rungs.options import EQUAL, Common, Member
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code, at_least
 from bitfleet.protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
 from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.limits import ENERGY
-from bitfleet.protocol.model.rungs import RungNamer
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rungs import RungNamer, precision_of
+
+# --- the smallest budget that works, and the one that avoids a large loss of accuracy ---
+# Both follow from what each precision would cost a device, and never from the budget that it has.
 
 PREDICTION_MARGIN: Final = 1.5
 """A precision that a device has not run may take this many times its predicted energy. Predictions for a type of
@@ -95,7 +98,7 @@ def _idle_j(device: DeviceState) -> float:
     return budgets.idle_j(device) if budgets.budget_of(device).includes_idle else 0.0
 
 
-def with_upkeep(device: DeviceState, precision: str, choice: DeviceChoice) -> DeviceChoice:
+def with_overhead(device: DeviceState, precision: str, choice: DeviceChoice) -> DeviceChoice:
     """Complete a new choice with what follows from the budgets that would be advised."""
     advised = _smallest_budget(device, choice, precision) if choice.is_made else None
     if advised is None:
@@ -183,3 +186,71 @@ def clauses(device: DeviceState, named: RungNamer = str) -> list[str]:
     if day and is_limited and day.reading.joules > day.network.joules and not device.info.camera:
         found.append(reasons.READING_DOMINATES)
     return found
+
+
+# --- what a rung saves against the top rung, credited to its fewer pixels, to its fewer bits, or to both ---
+
+LEAST_MJ: Final = 1e-6
+"""A device may report any energy, and ratios must stay finite."""
+_BEST_FIRST: Final = (Source.MEASURED, Source.MODELLED, Source.PREDICTED)
+
+
+def savings(common: Common, member: Member, top: Precision, rungs: Sequence[Precision]) -> list[Saving]:
+    """Split the saving of each rung below the top.
+
+    One rung of each size, preferably one that the device has run, tells what that size saves. Whatever another rung of
+    the same size saves beyond that is due to its bits.
+    """
+    costs = common.inferences(member)
+    top_cost = costs[str(top)]
+    lower = [each for each in rungs if each != top and each.activation_bits <= 8 and common.arithmetic[str(each)] <= 1]
+    by_size = dict[float, float]()
+    found = {}
+    for rung in sorted(lower, key=lambda each: costs[str(each)].source is Source.PREDICTED):
+        name = str(rung)
+        factor = max(LEAST_MJ, top_cost.energy_mj) / max(LEAST_MJ, costs[name].energy_mj)
+        size = common.arithmetic[name]
+        if precision_of(rung) == top:
+            by_size[size] = factor
+        elif size not in by_size:
+            of_size = common.relative_sizes[name]
+            by_size[size] = factor ** _share_of_pixels(of_size, common.relative_times(member.kernels)[name])
+        found[rung] = Saving(
+            precision=name,
+            against=str(top),
+            by_pixels=round(by_size[size], 3),
+            by_bits=round(factor / by_size[size], 3),
+            of_file=round(common.file_bytes[str(top)] / common.file_bytes[name], 3),
+            source=max(top_cost.source, costs[name].source, key=_BEST_FIRST.index).value,
+        )
+    return [found[each] for each in lower]
+
+
+def _share_of_pixels(of_size: float, relative_time: float) -> float:
+    """Return the pixels' share of a predicted saving. Savings multiply, so it is a share of the logarithm."""
+    return log(of_size) / log(relative_time) if of_size < 1 else 0.0
+
+
+def describe_savings(choice: DeviceChoice, named: RungNamer = str) -> Iterator[str]:
+    """Yield a sentence for each rung below the top."""
+    for each in choice.savings:
+        file = f" Fewer bits make its file {each.of_file:.1f}× smaller." if _saves(each.of_file) else ""
+        yield f"{named(each.precision)} takes {_energy(each, named)}.{file}"
+
+
+def _energy(saving: Saving, named: RungNamer) -> str:
+    factor = saving.by_pixels * saving.by_bits
+    less = f"less energy than {named(saving.against)} ({saving.source})"
+    if not _saves(factor):
+        return f"no {less}"
+    if _saves(saving.by_pixels) and _saves(saving.by_bits):
+        cause = f"about {saving.by_pixels:.1f}× from fewer pixels, and {saving.by_bits:.1f}× from fewer bits"
+    elif saving.by_pixels > saving.by_bits:
+        cause = "all from fewer pixels"
+    else:
+        cause = "all from fewer bits"
+    return f"{factor:.1f}× {less}, {cause}"
+
+
+def _saves(factor: float) -> bool:
+    return factor > 1 + EQUAL

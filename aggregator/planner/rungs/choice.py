@@ -30,7 +30,7 @@ from bitfleet.aggregator.planner.rungs.options import (
     same,
     standing,
 )
-from bitfleet.aggregator.planner.rungs.over_budget import (
+from bitfleet.aggregator.planner.rungs.ranking import (
     cheapest_sensible,
     contradiction,
     nearest,
@@ -187,7 +187,7 @@ def _assignment(decision: Decision, member: Member, device: DeviceState) -> Assi
     if choice.code in {Code.BEST, Code.BETTER_EXCEEDS, Code.NOTHING_FITS} and budgets.is_below_idle(device):
         choice |= DeviceChoice(why={"code": Code.BELOW_IDLE.value})
         reason = describe(Reason(Code.BELOW_IDLE))
-    choice = advice.with_upkeep(device, precision, _with_outgrown(device, precision, choice))
+    choice = advice.with_overhead(device, precision, _with_outgrown(device, precision, choice))
     day = option.day
     if 0 < choice.most_per_day < day.pictures:
         day = day.with_pictures(choice.most_per_day, member.reading_mj[precision], option.energy_mj, option.source)

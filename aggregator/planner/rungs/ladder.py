@@ -14,6 +14,7 @@ from bitfleet.aggregator.planner import budgets, capabilities
 from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG, DeviceState, JobSettings
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
 from bitfleet.aggregator.planner.rungs import measurements
+from bitfleet.aggregator.planner.rungs.advice import savings
 from bitfleet.aggregator.planner.rungs.choice import (
     BestThatFits,
     Decision,
@@ -33,7 +34,16 @@ from bitfleet.aggregator.planner.rungs.options import (
     has_room,
     options_of,
 )
-from bitfleet.aggregator.planner.rungs.over_budget import cheapest_sensible, nearest, nearly_fitting, saves_little
+from bitfleet.aggregator.planner.rungs.ranking import (
+    LEAD_POINTS,
+    RungStatus,
+    cheapest_sensible,
+    credited_accuracies,
+    nearest,
+    nearly_fitting,
+    objections_for,
+    saves_little,
+)
 from bitfleet.aggregator.planner.rungs.reasons import (
     BEHIND,
     GUESSING,
@@ -48,8 +58,6 @@ from bitfleet.aggregator.planner.rungs.reasons import (
     Objection,
     Reason,
 )
-from bitfleet.aggregator.planner.rungs.savings import savings
-from bitfleet.aggregator.planner.rungs.standing import LEAD_POINTS, RungStatus, credited_accuracies, objections_for
 from bitfleet.aggregator.planner.rungs.traffic import Traffic, with_downloads
 from bitfleet.protocol.costs.budget import BURST_S, most_pictures
 from bitfleet.protocol.costs.cost_model import Source

@@ -11,7 +11,7 @@ from math import prod
 from typing import Any, Final
 
 from bitfleet.aggregator.planner import budgets, capabilities
-from bitfleet.aggregator.planner.bits.recipes import TrainingOption, learning
+from bitfleet.aggregator.planner.bits.choice import TrainingOption, learning_value
 from bitfleet.aggregator.planner.inputs import DeviceState, JobSettings
 from bitfleet.aggregator.planner.rungs import measurements
 from bitfleet.aggregator.planner.rungs.measurements import inferences
@@ -297,7 +297,7 @@ class Option:
     latency_ms: float | None
     memory_bytes: int
     accuracy: Expected
-    learning: float
+    learning_value: float
     download_bytes: int | None = None
     named: RungNamer = field(default=str, compare=False, repr=False)
     beats: Collection[str] = ()
@@ -363,7 +363,7 @@ def _option(
         latency_ms=_latency_ms(common, member, name),
         memory_bytes=common.memory_bytes[name],
         accuracy=common.accuracy[name],
-        learning=learning(way, member.samples, common.mean_samples),
+        learning=learning_value(way, member.samples, common.mean_samples),
         download_bytes=member.download_bytes.get(name),
         named=common.named,
         beats=common.beats.get(name, ()),

@@ -17,7 +17,7 @@ from types import MappingProxyType
 from typing import Final
 
 from bitfleet.aggregator.planner import capabilities
-from bitfleet.aggregator.planner.bits.recipes import training_options
+from bitfleet.aggregator.planner.bits.choice import training_options
 from bitfleet.aggregator.planner.inputs import DeviceState, JobSettings
 from bitfleet.aggregator.planner.rungs.choice import Decision
 from bitfleet.aggregator.planner.rungs.options import PRIOR_FP32, UNIT, Common, Expected, Member

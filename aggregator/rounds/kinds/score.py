@@ -16,8 +16,8 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.model_states import Validation
 from bitfleet.aggregator.models import backbone, scores, versions
 from bitfleet.aggregator.models.scores import DeviceScore
+from bitfleet.aggregator.planner.judging import Comparison, Judgement, Outcome, outcome_of
 from bitfleet.aggregator.planner.next_work import can_release, judgement
-from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement, Outcome, outcome_of
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import committing
 from bitfleet.aggregator.rounds.kinds import solve

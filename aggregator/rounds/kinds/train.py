@@ -15,17 +15,16 @@ from sqlalchemy import ColumnElement, false, select
 
 from bitfleet.aggregator import background
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.jobs.job import SETTLE, Job
-from bitfleet.aggregator.jobs.plugin_settings import usable_recipe
-from bitfleet.aggregator.merge import MergeError, learning_rate
+from bitfleet.aggregator.jobs.job import SETTLE, Job, usable_recipe
+from bitfleet.aggregator.merge import MergeError, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Merging
 from bitfleet.aggregator.models import base_models, exports, versions
 from bitfleet.aggregator.planner import capabilities
+from bitfleet.aggregator.planner.accuracy import Drop
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.versions.regressions import Drop
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import adaptive_rates, gate
 from bitfleet.aggregator.rounds.kinds import weights
@@ -238,7 +237,7 @@ def _profiles_of(job: Job, number: int, device: Device, model: Model) -> str:
 def _learning_rate(context: JobContext, number: int) -> float:
     """Return a round's learning rate. An endless job derives it from the training loss of earlier rounds."""
     job = context.job
-    looked_at = 2 * learning_rate.WINDOW
+    looked_at = 2 * optimizers.LOSS_WINDOW
     if job.rounds or job.learning_rate_schedule != SETTLE:
         return job.learning_rate_for(number)
     with context.store.reading() as session:

@@ -16,16 +16,14 @@ from typing import Any, Final
 from bitfleet.aggregator import background, draft
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.global_model import GlobalModel, part_of, with_part
 from bitfleet.aggregator.merge.robust import Merging
-from bitfleet.aggregator.merge.trained_part import part_of, with_part
 from bitfleet.aggregator.models import backbone, classes, versions
-from bitfleet.aggregator.planner import runs
+from bitfleet.aggregator.planner import runs, team
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.bits.policy import BudgetError
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.runs import Outset, Schedule
-from bitfleet.aggregator.planner.trainers import team, workload
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import adaptive_rates, committing
 from bitfleet.aggregator.rounds.kinds import weights
@@ -285,7 +283,7 @@ def _resumed(context: JobContext, step: Step, paused: Round) -> RoundTerms:
 
 def _without_poor(session: JobSession, context: JobContext, step: Step) -> Step:
     costs = trainers.read_costs(session, context, step.devices, step.rung)
-    return replace(step, devices=workload.without_poor(costs, step.devices, step.at_leaves))
+    return replace(step, devices=team.without_poor(costs, step.devices, step.at_leaves))
 
 
 def _read_outset(session: JobSession, context: JobContext, step: Step) -> Outset:

@@ -4,9 +4,9 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs import privacy
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.privacy import accountant
-from bitfleet.aggregator.jobs.privacy.accountant import Noise
+from bitfleet.aggregator.jobs.privacy import Noise
 from bitfleet.aggregator.merge.robust import Entry
 from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, Sum
@@ -48,14 +48,14 @@ class Vote(Train):
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
         with context.store.reading() as session:
-            noise = accountant.require_budget(session, context.job, current.number)
+            noise = privacy.require_budget(session, context.job, current.number)
         current.votes = asdict(noise) if noise else {}
 
     def _fields(self, current: Round) -> dict[str, Any]:
         return {"clip": _noise(current).clip, "vote_step": _noise(current).step}
 
     def lanes(self, session: JobSession, job: Job, count: int) -> Lanes | None:  # noqa: ARG002
-        return Lanes(accountant.values_of(job), lane_bits(count)) if job.helpers else None
+        return Lanes(privacy.values_of(job), lane_bits(count)) if job.helpers else None
 
     def why_unable(self, job: Job, device: Device) -> str:
         if votes.CAPABILITY not in device.info.codecs:

@@ -12,8 +12,8 @@ from bitfleet.aggregator.merge import MergeError, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Entry, Merging
 from bitfleet.aggregator.merge.serialization import from_bytes
+from bitfleet.aggregator.planner.accuracy import Drop
 from bitfleet.aggregator.planner.bits.policy import BudgetError, Reach
-from bitfleet.aggregator.planner.versions.regressions import Drop
 from bitfleet.aggregator.rounds import adaptive_rates, gate
 from bitfleet.aggregator.rounds.kinds.base import Checked, RoundKind, Sum
 from bitfleet.aggregator.rounds.merging import WeightChanges, checked_norm

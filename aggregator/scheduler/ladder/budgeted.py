@@ -12,10 +12,10 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models import scores, versions
+from bitfleet.aggregator.planner import budgets, judging
+from bitfleet.aggregator.planner.budgets import BudgetedDevice, Target, Urgency
+from bitfleet.aggregator.planner.judging import Pictures
 from bitfleet.aggregator.planner.next_work import LEAST_HELD_BACK
-from bitfleet.aggregator.planner.versions import coverage, urgency
-from bitfleet.aggregator.planner.versions.coverage import Pictures
-from bitfleet.aggregator.planner.versions.urgency import BudgetedDevice, Target, Urgency
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import collected_sums
 from bitfleet.aggregator.scheduler.tasks import Work
@@ -92,7 +92,7 @@ def urgency_of_sums(session: JobSession, model: Model, names: Collection[str]) -
     summed = stored_sums.summed_devices(session, model.backbone)
     arrived_at = stored_sums.present_labels_arrived_at(session)
     return {
-        each.name: urgency.of_sums(
+        each.name: budgets.urgency_of_sums(
             each, target, has_sums=each.name in summed, labelled_at=arrived_at.get(each.name, inf)
         )
         for each in keeping
@@ -120,7 +120,7 @@ def spared_sums(session: JobSession, model: Model, due: set[str]) -> set[str]:
     absent = labels.keys() - present - candidates - summed
     by_name = collected_sums.naming(session)
     in_order = {name: by_name(labels.get(name, {})) for name in (*sorted(absent), *sorted(candidates))}
-    return candidates & coverage.dispensable(in_order, learned)
+    return candidates & judging.dispensable(in_order, learned)
 
 
 def _learned(session: JobSession) -> tuple[dict[str, stored_sums.Labels], Pictures]:
@@ -143,7 +143,7 @@ def urgency_of_scores(session: JobSession, model: Model, names: Collection[str])
         return {}
     target = _target(session, model)
     measured = scores.of_backbone(session, model.backbone)
-    return {each.name: urgency.of_score(each, target, has_scored=each.name in measured) for each in keeping}
+    return {each.name: budgets.urgency_of_score(each, target, has_scored=each.name in measured) for each in keeping}
 
 
 def waiting_to_score(session: JobSession, model: Model, due: set[str]) -> set[str]:

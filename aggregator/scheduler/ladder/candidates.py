@@ -16,7 +16,7 @@ from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import backbone, exports, ratings, versions
 from bitfleet.aggregator.models.exports import _keep_in_lane
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.versions.candidates import Outcome
+from bitfleet.aggregator.planner.judging import Outcome
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import fine_tuning, stages

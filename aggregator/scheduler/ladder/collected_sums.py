@@ -14,7 +14,7 @@ from bitfleet.aggregator.models.classes import hides_classes
 from bitfleet.aggregator.models.classes.growing import GrowingList
 from bitfleet.aggregator.models.version_files import feature_shape
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.versions.freshness import Freshness, Inputs, Present, assess
+from bitfleet.aggregator.planner.judging import Freshness, Inputs, Present, assess
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.tasks import Work, offer_of
 from bitfleet.aggregator.storage import entries, stored_sums

@@ -1,6 +1,6 @@
 """Flipped copies of pictures: what a job decides for each question, and whom it asks for them.
 
-`aggregator.planner.versions.flips` has the rule.
+`aggregator.planner.flips` has the rule.
 """
 
 from collections import Counter
@@ -13,9 +13,9 @@ from typing import Final
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import AUTO
 from bitfleet.aggregator.models import classes, versions
-from bitfleet.aggregator.planner.versions import flips as rule
-from bitfleet.aggregator.planner.versions.flips import LEAST_PICTURES, MOST_PICTURES, Decision
-from bitfleet.aggregator.planner.versions.freshness import has_other_flips
+from bitfleet.aggregator.planner import flips as rule
+from bitfleet.aggregator.planner.flips import LEAST_PICTURES, MOST_PICTURES, Decision
+from bitfleet.aggregator.planner.judging import has_other_flips
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums
 from bitfleet.aggregator.scheduler.tasks import Work

@@ -15,9 +15,8 @@ import numpy as np
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.models.version_files import feature_shape
-from bitfleet.aggregator.planner.versions.coverage import MissingData, Pictures
-from bitfleet.aggregator.planner.versions.freshness import has_other_flips
-from bitfleet.aggregator.planner.versions.objections import Acceptances, Objection
+from bitfleet.aggregator.planner.judging import MissingData, Pictures, has_other_flips
+from bitfleet.aggregator.planner.records import Acceptances, Objection
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import collected_sums, flipping

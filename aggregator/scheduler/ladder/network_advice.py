@@ -13,11 +13,10 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
-from bitfleet.aggregator.planner import budgets, capabilities
+from bitfleet.aggregator.planner import budgets, capabilities, team
 from bitfleet.aggregator.planner.records import Alternative
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.options import memory_bytes
-from bitfleet.aggregator.planner.trainers import team
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Device
 from bitfleet.common.number_formats import figure, plural

@@ -11,13 +11,11 @@ from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.models.scores import Scores, results_of
 from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.planner.accuracy import FALL_POINTS, Drop, Rating, Results, pair_results
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.judging import Freshness, Pictures, Present, assess
+from bitfleet.aggregator.planner.rungs.ranking import RungStatus
 from bitfleet.aggregator.planner.rungs.reasons import GUESSING, NEVER_TRAINED, UNMEASURED, UNTRAINED, Objection
-from bitfleet.aggregator.planner.rungs.standing import RungStatus
-from bitfleet.aggregator.planner.versions.accuracy import Results, pair_results
-from bitfleet.aggregator.planner.versions.coverage import Pictures
-from bitfleet.aggregator.planner.versions.freshness import Freshness, Present, assess
-from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop, Rating
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler.ladder import (
     candidates,

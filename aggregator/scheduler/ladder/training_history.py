@@ -15,9 +15,9 @@ from bitfleet.aggregator.model_states import (
     Validation,
 )
 from bitfleet.aggregator.models import evaluation, versions
+from bitfleet.aggregator.planner.accuracy import Basis, ModelAccuracy
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.versions.accuracy import Basis, ModelAccuracy
-from bitfleet.aggregator.planner.versions.candidates import Outcome
+from bitfleet.aggregator.planner.judging import Outcome
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import fine_tuning

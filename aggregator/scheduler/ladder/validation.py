@@ -6,10 +6,9 @@ from typing import Final
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.models.scores import DeviceScore, Scores
+from bitfleet.aggregator.planner.judging import Comparison, MissingData
 from bitfleet.aggregator.planner.runs import Run
 from bitfleet.aggregator.planner.snapshot import RungState, Version
-from bitfleet.aggregator.planner.versions.candidates import Comparison
-from bitfleet.aggregator.planner.versions.coverage import MissingData
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import budgeted, fine_tuning, stages, wanted_sums
 from bitfleet.aggregator.scheduler.ladder.stages import Stage

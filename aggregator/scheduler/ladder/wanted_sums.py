@@ -12,7 +12,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import backbone, classes, versions
-from bitfleet.aggregator.planner.versions.coverage import MissingData, gap_of
+from bitfleet.aggregator.planner.judging import MissingData, gap_of
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler import tasks
 from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums, flipping, label_check, stages

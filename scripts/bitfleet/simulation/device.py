@@ -15,7 +15,7 @@ from queue import SimpleQueue
 from tempfile import gettempdir
 from typing import TypeVar
 
-from bitfleet.aggregator.jobs.privacy.accountant import Noise, noise_of_round
+from bitfleet.aggregator.jobs.privacy import Noise, noise_of_round
 from bitfleet.aggregator.merge import MergeError
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Entry

@@ -14,8 +14,8 @@ from bitfleet.aggregator.api.round_results import RoundResult
 from bitfleet.aggregator.context import ignore
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models.weight_patches import Source
+from bitfleet.aggregator.planner.accuracy import Basis
 from bitfleet.aggregator.planner.bits.choice import CHANNEL
-from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.rounds.adaptive_rates import air_mj
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.scheduler.tasks import terms_of

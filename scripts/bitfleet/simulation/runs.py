@@ -12,8 +12,8 @@ import numpy as np
 from bitfleet.aggregator.api.round_results import RoundResult, bits_per_value
 from bitfleet.aggregator.merge.optimizers import FEDAVG
 from bitfleet.aggregator.merge.robust import MEAN
+from bitfleet.aggregator.planner.accuracy import Basis
 from bitfleet.aggregator.planner.bits.rates import FIXED
-from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.storage.tables import RoundCode
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.energy import inference_energy, model_bytes

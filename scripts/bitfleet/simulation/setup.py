@@ -17,8 +17,8 @@ from typing import Any, Final, Self
 
 import numpy as np
 
+from bitfleet.aggregator.jobs.checked import Private
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.private import Private
 from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.robust import MEAN, Merging
 from bitfleet.aggregator.models.initial_model import USUAL

@@ -26,7 +26,7 @@ from typing import Final
 from evidence import Bound, Figure, at_least, measured, typical
 
 from bench.harness import console, finish, in_new_process, options, peak_mb, progress, ratios, timed
-from bitfleet.aggregator.planner.bits.recipes import TrainingOption
+from bitfleet.aggregator.planner.bits.choice import TrainingOption
 from bitfleet.aggregator.planner.rungs.choice import Program
 from bitfleet.aggregator.planner.rungs.options import UNIT, Common, Member, Option, options_of
 from bitfleet.aggregator.planner.rungs.profiles import expected

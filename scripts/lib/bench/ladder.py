@@ -30,9 +30,9 @@ from evidence import Bound, Figure, at_most, measured
 
 from bench import ladder_memory, ladder_start
 from bench.harness import console, finish, limited, options, resident_peak_mb, scratch
+from bitfleet.aggregator.planner.accuracy import Drop, Rating
 from bitfleet.aggregator.planner.records import DeviceChoice
 from bitfleet.aggregator.planner.rungs import options as allocation
-from bitfleet.aggregator.planner.versions.regressions import Drop, Rating
 from bitfleet.common.terminal import shown
 from bitfleet.edge.system.board import processor
 from bitfleet.protocol.costs.budget import predicted_waiting_j

@@ -16,7 +16,7 @@ from samples.narrow import real_pictures
 
 from bench.harness import progress
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
-from bitfleet.aggregator.merge import PartialSum, learning_rate
+from bitfleet.aggregator.merge import PartialSum, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training.engine import trainer as in_engine
@@ -91,7 +91,7 @@ def _accuracy(run: Run, train: Train, seed: int) -> float:
     parts = [training.take(part) for part in rng.permutation(len(training))[: DEVICES * PICTURES].reshape(DEVICES, -1)]
     for number in range(1, run.rounds + 2):
         epochs = NEW_FLEET["epochs"] if number <= run.rounds else 0
-        rate = NEW_FLEET["learning_rate"] * learning_rate.of_known_length(min(number, run.rounds), run.rounds)
+        rate = NEW_FLEET["learning_rate"] * optimizers.rate_of_known_length(min(number, run.rounds), run.rounds)
         total = PartialSum(run.network)
         for device, part in enumerate(parts):
             own = seed_of(seed, number, f"training {device}")

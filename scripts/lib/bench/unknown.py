@@ -27,10 +27,9 @@ import bitfleet
 from bench.best_seeds import training_seed
 from bench.harness import finish, limited, options, progress, scratch
 from bench.sets import SITE_SOURCES, SOURCES
-from bitfleet.aggregator.planner import next_work
+from bitfleet.aggregator.planner import judging, next_work
 from bitfleet.aggregator.planner.runs import Run
 from bitfleet.aggregator.planner.snapshot import RungState, Snapshot, Version
-from bitfleet.aggregator.planner.versions import candidates
 from bitfleet.aggregator.planner.waits import Wait
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.inference.classifier.feature_cache import Features, features_of
@@ -169,7 +168,7 @@ def _always_fine_tuning() -> Iterator[None]:
         enough = replace(released, score=replace(released.score, held_back=next_work.LEAST_HELD_BACK))
         return new_run(fleet, replace(rung, is_training_requested=True), enough)
 
-    accepting = patch.object(candidates, "outcome_of", return_value=candidates.Outcome.LEVEL)
+    accepting = patch.object(judging, "outcome_of", return_value=judging.Outcome.LEVEL)
     with accepting, patch.object(next_work, "_new_run", despite_few_errors):
         yield
 

@@ -14,8 +14,8 @@ from compatibility import golden
 
 from bitfleet.aggregator.merge import MergeError, PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.partial_sum import VoteSum
 from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
-from bitfleet.aggregator.merge.vote_sum import VoteSum
 from bitfleet.protocol.classifier import feature_sums, flips, held_out, held_out_patch, sums_patch
 from bitfleet.protocol.classifier.held_out import Grouping
 from bitfleet.protocol.classifier.sums_patch import SumsUpload

@@ -11,10 +11,10 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.aggregator.jobs.privacy.accountant import Noise
-from bitfleet.aggregator.jobs.private import Private
-from bitfleet.aggregator.merge.learning_rate import of_known_length
-from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.jobs.checked import Private
+from bitfleet.aggregator.jobs.privacy import Noise
+from bitfleet.aggregator.merge.optimizers import rate_of_known_length
+from bitfleet.aggregator.merge.partial_sum import VoteSum
 from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.inference.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Labels, judge, with_one
 from bitfleet.edge.training.reference.trainer import train
@@ -91,7 +91,7 @@ def accuracy(devices: int, epsilon: float, seed: int) -> float:
     noise = _noise(devices, epsilon) if epsilon else None
     right = []
     for number in range(1, ROUNDS + 1):
-        share = of_known_length(number, ROUNDS)
+        share = rate_of_known_length(number, ROUNDS)
         moves_DOJ = descended(w_OJ, x_DNJ, labels_DN, share * LEARNING_RATE, generator(seed, number, "training")) - w_OJ
         if noise is None:
             w_OJ = w_OJ + moves_DOJ.mean(axis=0)

@@ -19,8 +19,8 @@ from PIL import Image
 from torch import Tensor, nn
 from torch.nn import functional
 
-from bitfleet.aggregator.jobs.privacy.accountant import Noise
-from bitfleet.aggregator.jobs.private import Private
+from bitfleet.aggregator.jobs.checked import Private
+from bitfleet.aggregator.jobs.privacy import Noise
 from bitfleet.protocol.privacy import votes
 from bitfleet.simulation.partition import load_both
 

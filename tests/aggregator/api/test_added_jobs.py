@@ -8,8 +8,8 @@ from support.inputs.foreign_networks import write_network
 from bitfleet.aggregator import config
 from bitfleet.aggregator.api import added_jobs, fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.jobs.inheritance import OF_THE_SITE, OWN, inherit
 from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.shared_job import NEVER_INHERITED, OF_THE_SITE, inherit
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage.tables import Device
@@ -92,4 +92,4 @@ def test_a_job_inherits_neither_another_networks_settings_nor_conflicting_ones()
     alike = inherit(Job(config.EXAMPLE_NETWORK), main)
     assert (other.hours, other.learning_rate) == ("22:00-06:00", 0.1)
     assert (alike.learning_rate, alike.merge) == (0.5, "mean")
-    assert {each.name for each in fields(Job)} > OWN | OF_THE_SITE
+    assert {each.name for each in fields(Job)} > NEVER_INHERITED | OF_THE_SITE

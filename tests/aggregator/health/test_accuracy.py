@@ -20,7 +20,7 @@ from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind, Severity
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.models import ratings
-from bitfleet.aggregator.planner.versions.regressions import Rating
+from bitfleet.aggregator.planner.accuracy import Rating
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.rounds.gate import Size
 from bitfleet.aggregator.storage.tables import Export

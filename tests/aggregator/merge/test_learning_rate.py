@@ -5,32 +5,32 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Opener
 
-from bitfleet.aggregator.merge.learning_rate import FALL, LEAST, by_progress, of_known_length
+from bitfleet.aggregator.merge.optimizers import FALL, LEAST_RATE, rate_by_progress, rate_of_known_length
 
 
 def test_it_decays_to_almost_zero_over_a_known_number_of_rounds() -> None:
-    shares = [of_known_length(number, 16) for number in range(1, 17)]
+    shares = [rate_of_known_length(number, 16) for number in range(1, 17)]
     assert shares[0] == 1
     assert shares == sorted(shares, reverse=True)
-    assert LEAST < shares[-1] < 0.05
+    assert LEAST_RATE < shares[-1] < 0.05
 
 
 def test_while_the_loss_falls_fast_the_rate_stays() -> None:
-    assert by_progress(1.0, [1.0 * 0.9**number for number in range(6)], 10) == 1.0
-    assert by_progress(0.5, [], 10) == 0.5
+    assert rate_by_progress(1.0, [1.0 * 0.9**number for number in range(6)], 10) == 1.0
+    assert rate_by_progress(0.5, [], 10) == 0.5
 
 
 def test_before_anything_is_learned_the_rate_stays() -> None:
-    assert by_progress(1.0, [2.3] * 6, 10) == 1.0
+    assert rate_by_progress(1.0, [2.3] * 6, 10) == 1.0
 
 
 @pytest.mark.parametrize("losses", [[1.0] * 6, [1.0 * 0.97**number for number in range(6)], [1, 1, 1, 1.5, 1.5, 1.5]])
 def test_once_the_loss_falls_slowly_the_rate_decays_to_a_floor(losses: list[float]) -> None:
-    share = by_progress(1.0, losses, 10)
+    share = rate_by_progress(1.0, losses, 10)
     assert share == FALL
     for _ in range(100):
-        share = by_progress(share, losses, 10)
-    assert share == LEAST
+        share = rate_by_progress(share, losses, 10)
+    assert share == LEAST_RATE
 
 
 @pytest.mark.scenario

@@ -10,6 +10,7 @@ from support.inputs.strategies import SMALL
 
 from bitfleet.aggregator.merge import MergeError, PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.partial_sum import VoteSum
 from bitfleet.aggregator.merge.serialization import (
     PARTIAL_SUM,
     Counted,
@@ -20,7 +21,6 @@ from bitfleet.aggregator.merge.serialization import (
     votes_from_bytes,
     votes_to_bytes,
 )
-from bitfleet.aggregator.merge.vote_sum import VoteSum
 from bitfleet.protocol.codec.layout import layout_of_head, layout_of_shared
 from bitfleet.protocol.codec.payload import Content, Header, encode, read
 from bitfleet.protocol.errors import RemoteProtocolError

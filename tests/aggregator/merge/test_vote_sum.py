@@ -7,7 +7,7 @@ from support.inputs.strategies import SMALL
 from bitfleet.aggregator.merge import MergeError
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.kernel import available
-from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.merge.partial_sum import VoteSum
 from bitfleet.protocol.codec.layout import layout_of_head, layout_of_shared
 
 BASE = GlobalModel.fresh(SMALL.spec, seed=3)

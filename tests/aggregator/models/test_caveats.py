@@ -5,7 +5,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator.models import evaluation
-from bitfleet.aggregator.planner.versions.accuracy import NEW_BASIS_S, Basis, ModelAccuracy
+from bitfleet.aggregator.planner.accuracy import NEW_BASIS_S, Basis, ModelAccuracy
 from bitfleet.model import _from_record
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS

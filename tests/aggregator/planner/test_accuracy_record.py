@@ -4,14 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from bitfleet.aggregator.planner.versions.accuracy import (
-    Basis,
-    Result,
-    best_of,
-    estimate,
-    on_test_pictures,
-    pair_results,
-)
+from bitfleet.aggregator.planner.accuracy import Basis, Result, best_of, estimate, on_test_pictures, pair_results
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.accuracy import Claim
 from bitfleet.protocol.classifier.gain import Change, judge_change

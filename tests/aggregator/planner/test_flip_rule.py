@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from bitfleet.aggregator.planner.versions.flips import Decision, allowed, helpful
+from bitfleet.aggregator.planner.flips import Decision, allowed, helpful
 from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier.flips import Turn
 

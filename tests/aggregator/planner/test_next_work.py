@@ -5,6 +5,16 @@ from dataclasses import replace
 import pytest
 
 from bitfleet.aggregator.planner import next_work
+from bitfleet.aggregator.planner.judging import (
+    ENOUGH_DEVICES,
+    PATIENCE_S,
+    Comparison,
+    Judgement,
+    MissingData,
+    covers,
+    gap_of,
+    judge,
+)
 from bitfleet.aggregator.planner.next_work import (
     MakeRung,
     Measure,
@@ -17,8 +27,6 @@ from bitfleet.aggregator.planner.next_work import (
 )
 from bitfleet.aggregator.planner.runs import LastRun
 from bitfleet.aggregator.planner.snapshot import PausedRound, RungState, Snapshot, Trainers, Version
-from bitfleet.aggregator.planner.versions.candidates import ENOUGH_DEVICES, PATIENCE_S, Comparison, Judgement, judge
-from bitfleet.aggregator.planner.versions.coverage import MissingData, covers, gap_of
 from bitfleet.aggregator.planner.waits import LEAF, Wait, Why
 from bitfleet.protocol.classifier.held_out import Score
 

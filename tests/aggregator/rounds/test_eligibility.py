@@ -13,7 +13,7 @@ from bitfleet.aggregator.api.device_schemas import DeviceDetail
 from bitfleet.aggregator.api.words import not_asked
 from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.commands.fleet import status_table
-from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S, Account
+from bitfleet.aggregator.planner.round_cost import COST_KNOWN_S, Account
 from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.aggregator.storage.tables import Energy, Round, Task

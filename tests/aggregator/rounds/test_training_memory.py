@@ -9,7 +9,7 @@ from support.inputs.service_memory import PI_3_BYTES, ZERO_2_W_BYTES, reported_b
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET, SOLVED
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.planner.trainers import team
+from bitfleet.aggregator.planner import team
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.costs.training_memory import ENGINE
 from bitfleet.protocol.model import method as trained_weights

@@ -6,7 +6,7 @@ from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.models import evaluation
-from bitfleet.aggregator.planner.trainers.team import LeftOut
+from bitfleet.aggregator.planner.team import LeftOut
 from bitfleet.aggregator.storage import entries, stored_tasks
 from bitfleet.export.card import card
 from bitfleet.export.card_facts import FLEET_UNTRAINED_SITES

@@ -21,11 +21,10 @@ from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.config import ConfigError
 from bitfleet.aggregator.models import classes, evaluation, versions
 from bitfleet.aggregator.models.initial_model import JobMismatch
-from bitfleet.aggregator.planner import runs
+from bitfleet.aggregator.planner import judging, runs
+from bitfleet.aggregator.planner.accuracy import Basis
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.runs import ROUNDS
-from bitfleet.aggregator.planner.versions import candidates
-from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.rounds.kinds import tune
 from bitfleet.aggregator.storage.tables import Device, Export
@@ -360,7 +359,7 @@ def test_a_search_goes_on_where_it_was_interrupted(home, work, tmp_path, monkeyp
 
 @pytest.mark.parametrize("rounds", [2, 6])
 def test_ctrl_c_keeps_the_first_run_of_a_fine_tuning(home, work, tmp_path, monkeypatch, caplog, rounds) -> None:
-    monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # random weights gain by chance
+    monkeypatch.setattr(judging, "outcome_of", lambda _: judging.Outcome.LEVEL)  # random weights gain by chance
     monkeypatch.setattr(tune, "_divergence", lambda *_: "")
     monkeypatch.setattr(runs, "usual_passes", lambda *_: 16)
     monkeypatch.setattr(rung_maker, "_LEAST_ROUND_S", 0.0)

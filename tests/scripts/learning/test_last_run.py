@@ -5,8 +5,8 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 import bitfleet
-from bitfleet.aggregator.planner.versions import candidates
-from bitfleet.aggregator.planner.versions.candidates import Outcome
+from bitfleet.aggregator.planner import judging
+from bitfleet.aggregator.planner.judging import Outcome
 from bitfleet.edge.training import session
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.learning import last_run
@@ -35,7 +35,7 @@ def _short_and_accepted(monkeypatch):
     """Whether a narrow random network gains from fine-tuning is chance."""
     monkeypatch.setenv("BITFLEET_CACHE", "off")
     monkeypatch.setattr(SearchCosts, "samples", 320)
-    monkeypatch.setattr(candidates, "outcome_of", lambda _: Outcome.LEVEL)
+    monkeypatch.setattr(judging, "outcome_of", lambda _: Outcome.LEVEL)
 
 
 def search(home, pictures="set"):
@@ -84,7 +84,7 @@ def test_a_failed_last_run_leaves_the_validated_model(failure, home, tmp_path, m
     def failing(*arguments):
         if failure == "diverged":
             raise TrainerError("diverged")
-        monkeypatch.setattr(candidates, "outcome_of", lambda _: Outcome.WORSE)
+        monkeypatch.setattr(judging, "outcome_of", lambda _: Outcome.WORSE)
         return train(*arguments)
 
     monkeypatch.setattr(LoneDevice, "train_on_all_pictures", failing)

@@ -17,7 +17,7 @@ from sqlalchemy import select
 import bitfleet
 from bitfleet.aggregator.api.round_figures import result_of
 from bitfleet.aggregator.models import evaluation
-from bitfleet.aggregator.planner.versions import candidates
+from bitfleet.aggregator.planner import judging
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.simulation.local.steps import Steps
 from bitfleet.simulation.partition import load_both
@@ -146,7 +146,7 @@ def test_a_fleet_logs_its_progress_and_is_rejected_if_it_cannot_fine_tune(pretra
 
 @pytest.mark.scenario
 def test_a_pretrained_fleet_has_rows_and_the_same_model_with_objects(pretrained, monkeypatch):
-    monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # chance, with random weights
+    monkeypatch.setattr(judging, "outcome_of", lambda _: judging.Outcome.LEVEL)  # chance, with random weights
     by_name = bitfleet.simulate((TRAIN, TEST), recipe="sign", merge="median", **pretrained)
     objects = {
         "recipe": Wrapped(bitfleet.Codec.builtin("sign")),

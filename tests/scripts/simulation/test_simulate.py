@@ -21,7 +21,7 @@ import psutil
 import pytest
 from rich.console import Console
 
-from bitfleet.aggregator.jobs.privacy.accountant import noise_of_round
+from bitfleet.aggregator.jobs.privacy import noise_of_round
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.commands import simulate
 from bitfleet.commands.simulate import details_table

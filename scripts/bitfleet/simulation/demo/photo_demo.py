@@ -16,7 +16,7 @@ from rich.table import Table
 
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.records import DeviceChoice, Saving
-from bitfleet.aggregator.planner.rungs.savings import credited
+from bitfleet.aggregator.planner.rungs.advice import describe_savings
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.files.outputs import write_output
 from bitfleet.common.number_formats import plural
@@ -300,7 +300,7 @@ def _rung_notes(
         savings = DeviceChoice.view(device["decision"]).savings
         sized = Saving(of_file=files[TOP_RUNG].stat().st_size / files[name].stat().st_size)  # instead of an estimate
         choice = DeviceChoice(savings=[each | sized for each in savings if each.precision == name])
-        for sentence in credited(choice, named):
+        for sentence in describe_savings(choice, named):
             yield f"On {device['id']}, {sentence}"
         activity = rungs[name]["activity"]
         if not rungs[name]["trained"]:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from bitfleet.aggregator.jobs.privacy.loss import NOTHING, ORDERS, epsilon, loss, step_for
+from bitfleet.aggregator.jobs.privacy import NOTHING, ORDERS, epsilon, loss, step_for
 from bitfleet.protocol.privacy.votes import LARGEST, UNIT, squared_limit
 
 DELTA = 1e-5

@@ -11,7 +11,7 @@ from support.inputs.strategies import random_tensors
 
 from bitfleet.aggregator.health import reading
 from bitfleet.aggregator.health.finding import find
-from bitfleet.aggregator.jobs.private import Private
+from bitfleet.aggregator.jobs.checked import Private
 from bitfleet.aggregator.problems import Kind, Problem
 from bitfleet.aggregator.storage.tables import Round, Update
 from bitfleet.aggregator.storage.uploads import MAX_FAILURES

@@ -12,8 +12,8 @@ from support.inputs.strategies import SHALLOW, random_tensors
 
 from bitfleet.aggregator.api import fleet_commands, summaries
 from bitfleet.aggregator.commands.rounds import privacy_account
-from bitfleet.aggregator.jobs.privacy import accountant
-from bitfleet.aggregator.jobs.private import Private
+from bitfleet.aggregator.jobs import privacy
+from bitfleet.aggregator.jobs.checked import Private
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.tables import Model, Pause, Round, Task, Update
 from bitfleet.edge.agent.tasks import vote
@@ -56,7 +56,7 @@ def model(fleet, version):
 
 def account(fleet):
     with fleet.context.store.reading() as session:
-        return accountant.account(session, fleet.context.job)
+        return privacy.account(session, fleet.context.job)
 
 
 @pytest.mark.scenario

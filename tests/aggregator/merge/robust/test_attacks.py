@@ -182,7 +182,7 @@ def test_a_kill_while_merging_changes_no_bit_and_leaves_nothing(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as broken:
-        broken.setattr("bitfleet.aggregator.merge.robust.settling.split_tensors", killed)
+        broken.setattr("bitfleet.aggregator.merge.robust.split_tensors", killed)
         with pytest.raises(KeyboardInterrupt):
             rounds.advance(fleet.context)
     assert _files(fleet.folder) == files

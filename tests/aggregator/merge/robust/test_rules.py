@@ -8,10 +8,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from bitfleet.aggregator.merge import MergeError
-from bitfleet.aggregator.merge.robust import Merging
-from bitfleet.aggregator.merge.robust.clipping import factors, weights
-from bitfleet.aggregator.merge.robust.rules import Krum, Median, TrimmedMean, count_of
-from bitfleet.aggregator.merge.robust.settling import squares_of
+from bitfleet.aggregator.merge.robust import Merging, squares_of
+from bitfleet.aggregator.merge.rules import Krum, Median, TrimmedMean, count_of, factors, weights
 from bitfleet.protocol.codec.recipe import Recipe
 
 Values = npt.NDArray[np.float32]

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from support.fleets.fleet import delta_tensors
 from support.inputs.strategies import SMALL
 
-from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.merge import MergeError, robust
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.robust import Entry, MergeResult, Merging, merge_robustly, settling
-from bitfleet.aggregator.merge.robust.clipping import norm_of
+from bitfleet.aggregator.merge.robust import Entry, MergeResult, Merging, merge_robustly
+from bitfleet.aggregator.merge.rules import norm_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, Payload, decode, encode, read
 from bitfleet.protocol.model.architecture import Tensors
@@ -182,7 +182,7 @@ def test_the_order_of_arrival_changes_no_bit_and_every_codec_is_read_in_slices(
     again = settled(way, [payloads[index] for index in order], folder)
     assert again.model.to_bytes() == first.model.to_bytes()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(settling, "SLICE_BYTES", 8 * 4 * 400)  # a few hundred values at a time
+        patch.setattr(robust, "SLICE_BYTES", 8 * 4 * 400)  # a few hundred values at a time
         sliced = settled(way, payloads, folder).model
     for name, values in first.model.shared.items():
         np.testing.assert_allclose(sliced.shared[name], values, atol=1e-7)
@@ -211,7 +211,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
     def full(*_: object) -> int:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(settling.Spool, "add", full)
+    monkeypatch.setattr(robust.Spool, "add", full)
     before = _open_files()
     with pytest.raises(OSError, match="No space"):
         settled("median", ROUND, tmp_path)
@@ -226,7 +226,7 @@ def _open_files() -> int:
 
 def test_a_spool_file_has_no_name(tmp_path: Path) -> None:
     """That way, even a kill leaves no file behind."""
-    with settling.Spool(tmp_path) as one:
+    with robust.Spool(tmp_path) as one:
         one.add(("weight", "w"), 0, 3, read(ROUND[0]).weights[WEIGHT])
         assert list(tmp_path.iterdir()) == []
 
@@ -237,7 +237,7 @@ def test_memory_does_not_grow_with_the_number_of_devices(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """100 updates of 180,000 weights are 70 MB at full precision; they are read a megabyte at a time."""
-    monkeypatch.setattr(settling, "SLICE_BYTES", 1 << 20)
+    monkeypatch.setattr(robust, "SLICE_BYTES", 1 << 20)
     network = networks.parse("resnet18:width=0.125,stem=3x3,input=3x32x32,classes=10")
     base = GlobalModel.fresh(network.spec, seed=0)
     header = Header(network.spec, "sign", "fp32", Content.DELTA, 0)
@@ -260,5 +260,5 @@ def test_memory_does_not_grow_with_the_number_of_devices(
     )
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert peak < 6 * size + 6 * settling.SLICE_BYTES
+    assert peak < 6 * size + 6 * robust.SLICE_BYTES
     assert 100 * size > 6 * peak

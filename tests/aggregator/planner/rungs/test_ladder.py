@@ -19,9 +19,9 @@ from bitfleet.aggregator.dashboard.ladder import chart
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.models.export_set import Selection, hand_out
+from bitfleet.aggregator.planner.accuracy import Rating
+from bitfleet.aggregator.planner.rungs.ranking import RungStatus, credited_accuracies, objections_for
 from bitfleet.aggregator.planner.rungs.reasons import UNMEASURED, Blocked, Objection
-from bitfleet.aggregator.planner.rungs.standing import RungStatus, credited_accuracies, objections_for
-from bitfleet.aggregator.planner.versions.regressions import Rating
 from bitfleet.aggregator.rounds import closing
 from bitfleet.aggregator.scheduler.ladder.requests import request_rung
 from bitfleet.aggregator.storage.tables import Model

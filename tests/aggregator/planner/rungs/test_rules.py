@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.inputs.strategies import SMALL
 
-from bitfleet.aggregator.planner.bits.recipes import TrainingOption
+from bitfleet.aggregator.planner.bits.choice import TrainingOption
 from bitfleet.aggregator.planner.rungs.choice import BestThatFits, Decision, Policy, Program
 from bitfleet.aggregator.planner.rungs.options import EQUAL, UNIT, Common, Member, Previous, options_of
 from bitfleet.aggregator.planner.rungs.profiles import beaten, expected

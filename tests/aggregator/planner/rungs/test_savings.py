@@ -7,9 +7,9 @@ from bitfleet.aggregator.dashboard.words import bits_and_pixels
 from bitfleet.aggregator.jobs.defaults import of_pretrained
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.records import DeviceChoice
+from bitfleet.aggregator.planner.rungs.advice import describe_savings, savings
 from bitfleet.aggregator.planner.rungs.ladder import expected_accuracies
 from bitfleet.aggregator.planner.rungs.options import Common, Member
-from bitfleet.aggregator.planner.rungs.savings import credited, savings
 from bitfleet.edge.measure.board_check.synthetic import NETWORK
 from bitfleet.export.passes import to_onnx
 from bitfleet.protocol import networks
@@ -23,7 +23,7 @@ RUNGS = tuple(map(parse_rung, of_pretrained(DEFAULT)["precisions"]))
 
 def sentences(rungs=RUNGS, **known) -> dict[str, str]:
     found = savings(Common(DEFAULT, expected_accuracies(rungs, {})), Member("a", rungs, 1000, **known), TOP, rungs)
-    return dict(each.split(" takes ") for each in credited(DeviceChoice(savings=found)))
+    return dict(each.split(" takes ") for each in describe_savings(DeviceChoice(savings=found)))
 
 
 def test_a_saving_is_split_between_pixels_and_bits() -> None:

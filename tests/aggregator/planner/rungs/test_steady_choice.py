@@ -10,7 +10,7 @@ from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.ladder import LONGEST_WAIT_S
 from bitfleet.aggregator.planner.rungs.reasons import Code
-from bitfleet.aggregator.planner.trainers.team import LeftOut
+from bitfleet.aggregator.planner.team import LeftOut
 from bitfleet.aggregator.scheduler.ladder.requests import request_rung
 from bitfleet.aggregator.scheduler.trainers import record_left_out
 from bitfleet.protocol.costs.budget import Budget

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Opener
 
-from bitfleet.aggregator.planner.trainers import selection
-from bitfleet.aggregator.planner.trainers.selection import History, choose, deadline_s
+from bitfleet.aggregator.planner import selection
+from bitfleet.aggregator.planner.selection import History, choose_by_weight, deadline_s
 from bitfleet.aggregator.scheduler import view
 from bitfleet.aggregator.storage.tables import Device
 
@@ -25,22 +25,22 @@ DRAW = {name: index for index, name in enumerate("badce")}
 
 
 def test_all_devices_are_selected_if_no_number_is_set() -> None:
-    assert names_of(choose(rows(*"abcde"), 0, NOBODY_KNOWN, DRAW, 99)) == "abcde"
-    assert names_of(choose(rows(*"abcde"), 0, NOBODY_KNOWN, DRAW, 2)) == "ab", "the first two that are drawn"
+    assert names_of(choose_by_weight(rows(*"abcde"), 0, NOBODY_KNOWN, DRAW, 99)) == "abcde"
+    assert names_of(choose_by_weight(rows(*"abcde"), 0, NOBODY_KNOWN, DRAW, 2)) == "ab", "the first two that are drawn"
 
 
 def test_devices_that_took_part_least_are_next() -> None:
     known = {"a": History(2, 2), "b": History(1, 1), "c": History(2, 2)}
-    assert names_of(choose(rows(*"abc"), 1, known, DRAW, 99)) == "b"
-    assert names_of(choose(rows(*"abcd"), 2, known, DRAW, 99)) == "bd"
+    assert names_of(choose_by_weight(rows(*"abc"), 1, known, DRAW, 99)) == "b"
+    assert names_of(choose_by_weight(rows(*"abcd"), 2, known, DRAW, 99)) == "bd"
 
 
 def test_extra_devices_make_up_for_dropouts_up_to_twice_the_number() -> None:
     half = dict.fromkeys("abcde", History(0, 1))
     assert History(1, 2).reliability == pytest.approx(0.6)
-    assert len(choose(rows(*"abcde"), 1, {name: History(1, 2) for name in "abcde"}, DRAW, 99)) == 2
-    assert len(choose(rows(*"abcde"), 2, half, DRAW, 99)) == 4
-    assert len(choose(rows(*"abcde"), 2, NOBODY_KNOWN, DRAW, 99)) == 2
+    assert len(choose_by_weight(rows(*"abcde"), 1, {name: History(1, 2) for name in "abcde"}, DRAW, 99)) == 2
+    assert len(choose_by_weight(rows(*"abcde"), 2, half, DRAW, 99)) == 4
+    assert len(choose_by_weight(rows(*"abcde"), 2, NOBODY_KNOWN, DRAW, 99)) == 2
 
 
 def test_the_deadline_follows_from_earlier_response_times() -> None:

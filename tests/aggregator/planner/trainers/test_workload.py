@@ -6,7 +6,7 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from bitfleet.aggregator.planner.trainers.workload import Capacity, divide_steps
+from bitfleet.aggregator.planner.team import Capacity, divide_steps
 from bitfleet.aggregator.rounds.gate import FAR_LARGER, Size, outliers
 
 SLOW = {rung: 5 * mj for rung, mj in ENERGY_MJ.items()}

@@ -10,8 +10,8 @@ from bitfleet.aggregator.api import device_changes, fleet_commands, queries
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.models.backbone import trainable
+from bitfleet.aggregator.planner.judging import Comparison, Judgement
 from bitfleet.aggregator.planner.runs import ROUNDS
-from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement
 from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.rounds.kinds.score import _objection
 from bitfleet.aggregator.scheduler.ladder import wanted_sums

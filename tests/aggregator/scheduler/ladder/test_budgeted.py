@@ -8,7 +8,7 @@ from support.fleets.solved_fleet import has, problems
 from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.models import scores
-from bitfleet.aggregator.planner.rungs.standing import credited_accuracies
+from bitfleet.aggregator.planner.rungs.ranking import credited_accuracies
 from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.scheduler.ladder.status import of_rungs
 from bitfleet.aggregator.storage.tables import Model, Round

@@ -18,8 +18,8 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.api import export_plan
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.planner.versions import flips as rule
-from bitfleet.aggregator.planner.versions.freshness import Change
+from bitfleet.aggregator.planner import flips as rule
+from bitfleet.aggregator.planner.judging import Change
 from bitfleet.aggregator.scheduler import snapshot
 from bitfleet.aggregator.scheduler.ladder import collected_sums, requests, status
 from bitfleet.aggregator.scheduler.ladder.flipping import Basis, plan_of

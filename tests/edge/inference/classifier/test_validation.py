@@ -13,8 +13,7 @@ from PIL import Image
 from support.inputs.foreign_networks import write_network
 
 from bitfleet.aggregator.models import scores
-from bitfleet.aggregator.planner import runs
-from bitfleet.aggregator.planner.versions import candidates
+from bitfleet.aggregator.planner import judging, runs
 from bitfleet.aggregator.rounds.kinds import tune
 from bitfleet.datasets.captures import DAY_S
 from bitfleet.edge.inference.classifier import feature_tasks
@@ -116,7 +115,7 @@ def test_no_history_validates_a_backbone_with_its_training_pictures(home, tmp_pa
     monkeypatch.setattr(runs, "LEAST_PASSES", 16)
     monkeypatch.setattr(session, "_without_held_back", note_training)
     monkeypatch.setattr(feature_tasks, "evaluate", note_validation)
-    monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # random weights gain by chance
+    monkeypatch.setattr(judging, "outcome_of", lambda _: judging.Outcome.LEVEL)  # random weights gain by chance
     site = Site(home, tmp_path, random.Random(seed))
     for day in (10, 11, 13):
         site.add(day)

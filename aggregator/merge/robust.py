@@ -25,12 +25,11 @@ from typing import Final, Self
 
 import numpy as np
 
-from bitfleet.aggregator.merge import MergeError, PartialSum
+from bitfleet.aggregator.merge import MergeError, PartialSum, rules
 from bitfleet.aggregator.merge.fixed_point import Float64
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.partial_sum import split_tensors
-from bitfleet.aggregator.merge.robust import clipping
-from bitfleet.aggregator.merge.robust.rules import MEAN, Coordinates, Merging, Selection
+from bitfleet.aggregator.merge.rules import MEAN, Coordinates, Merging, Selection
 from bitfleet.protocol import plugins
 from bitfleet.protocol.codec.bitpack import choose
 from bitfleet.protocol.codec.coded import Coded, Dense, Raw, Signs
@@ -280,11 +279,11 @@ class _Work:
             self._keep_profiles(index, update)
             if update.header.content is not Content.PROFILES:
                 self.sharing.append(index)
-                self._norms.append(clipping.norm_of(update))
+                self._norms.append(rules.norm_of(update))
                 if self._merging.rule != MEAN:
                     self._keep_shared(index, update)
             yield update
-        self._factors_K = clipping.factors(np.array(self._norms), self._merging.clip)
+        self._factors_K = rules.factors(np.array(self._norms), self._merging.clip)
 
     def _read(self, entry: Entry) -> CodedPayload:
         update = read(self._fetch(entry.digest))
@@ -327,7 +326,7 @@ class _Work:
             return self._by_selection(selection)
         if self._merging.is_plugin:
             return *self._by_plugin(), everyone
-        samples = clipping.weights([self._entries[index].samples for index in self.sharing])
+        samples = rules.weights([self._entries[index].samples for index in self.sharing])
         return self._added(everyone, samples), np.array(self._norms), everyone
 
     def _by_coordinates(self, rule: Coordinates) -> tuple[Tensors, Float64]:
@@ -376,7 +375,7 @@ class _Work:
         total = PartialSum(self._base.architecture)
         for index, weight in zip(chosen, weights, strict=True):
             update = self._read(self._entries[self.sharing[index]])
-            total.add(clipping.scaled(update, float(self._factors_K[index])), weight)
+            total.add(rules.scaled(update, float(self._factors_K[index])), weight)
         shared = total.finish(self._base).shared
         return (
             {spec.name: shared[spec.name] for spec in self._layout.specs if not spec.profile} if self._heads else shared

@@ -10,14 +10,15 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import reduce
 from operator import or_
-from typing import Final
+from typing import Any, Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, computed_field
 
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol.classifier.accuracy import APPLIES_TO, TOO_FEW, TOO_FEW_ADVICE, Claim, are_most
-from bitfleet.protocol.classifier.gain import FEW_GROUPS, with_range
+from bitfleet.protocol.classifier.gain import FEW_GROUPS, Difference, with_range
 from bitfleet.protocol.classifier.held_out import Grouping
+from bitfleet.protocol.stored import from_stored
 
 GROUPED_SHARE: Final = 0.25
 """Whole days or objects must cover this share of the pictures to stand for the fleet."""
@@ -314,3 +315,44 @@ def _matched(own: Results, reference: Results) -> tuple[Results, Results]:
 def _validation_part(results: Results) -> Results:
     parts = {device: result if result.is_partial else result.validation for device, result in results.items()}
     return {device: replace(part, is_partial=False) for device, part in parts.items() if part and part.pictures}
+
+
+# --- ratings, and whether the difference between two of them is more than chance ---
+
+FALL_POINTS: Final = 10.0
+"""The smallest drop that is reported. In a healthy fleet, versions differ by a few points."""
+_FALL_SIGMAS: Final = 2.5
+"""The standard errors that a drop must exceed. It is measured from the best of many, which has had some luck."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rating:
+    """A version's accuracy, from 0 to 1, and the number of pictures it was measured on."""
+
+    version: int
+    precision: str
+    accuracy: float
+    pictures: int
+
+
+@dataclass(frozen=True, slots=True)
+class Drop:
+    """A drop in accuracy. `left_out` lists the devices whose updates were discarded to prevent it."""
+
+    before: Rating
+    after: Rating
+    left_out: tuple[str, ...] = ()
+
+    @classmethod
+    def stored(cls, harm: Mapping[str, Any]) -> Self:
+        return cls(from_stored(Rating, harm["before"]), from_stored(Rating, harm["after"]), tuple(harm["left_out"]))
+
+    @property
+    def points(self) -> float:
+        return round(100 * (self.before.accuracy - self.after.accuracy), 6)
+
+    def exceeds(self, points: float) -> bool:
+        """Whether the drop exceeds `points`, and is beyond chance. The smaller set of pictures is taken as shared."""
+        pictures = min(self.before.pictures, self.after.pictures)
+        difference = Difference.of_accuracies(self.before.accuracy, self.after.accuracy, pictures)
+        return self.points > points and difference.is_loss(_FALL_SIGMAS)

@@ -1,1 +1,0 @@
-"""Differential privacy accounting: how much a private job's models reveal about a single device."""
