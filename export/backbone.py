@@ -20,14 +20,14 @@ from bitfleet.export.arithmetic import UInt8
 from bitfleet.export.batch import ExportJob
 from bitfleet.export.check import (
     BATCH,
+    Checked,
     Export,
     Report,
-    _Checked,
-    _features,
-    _first_difference,
-    _with_metadata,
     compare,
+    feature_coding,
+    first_difference,
     spare_outputs,
+    with_metadata,
 )
 from bitfleet.export.errors import CheckFailed
 from bitfleet.export.graph import After, Bias, FoldedInteger, Graph, fold_integer, integer_numbers, quantize_weights
@@ -167,7 +167,7 @@ def _run_and_compare(job: ExportJob, model: bytes, expected_NL: Float32) -> Repo
     session = ort.session(model)
     batches = (job.pictures_NCHW[start : start + BATCH] for start in range(0, len(expected_NL), BATCH))
     logits_NL = np.concatenate([ort.run(session, batch, [LOGITS])[0] for batch in batches])
-    picture = _first_difference(logits_NL, expected_NL, exact=True)
+    picture = first_difference(logits_NL, expected_NL, exact=True)
     if picture is not None:
         raise CheckFailed(f"{job.precision} model with a new classifier, picture {picture}: logits differ")
     return Report(
@@ -181,5 +181,5 @@ def _run_and_compare(job: ExportJob, model: bytes, expected_NL: Float32) -> Repo
 
 def _finish(job: ExportJob, bare: bytes, reference: IntegerNetwork, report: Report) -> Export:
     spare = spare_outputs(job.architecture, job.tensors)
-    checked = _Checked(bare, job.architecture, job.precision, _features(reference), spare, report)
-    return _with_metadata(checked, job.labels_N, job.metadata, job.class_names)
+    checked = Checked(bare, job.architecture, job.precision, feature_coding(reference), spare, report)
+    return with_metadata(checked, job.labels_N, job.metadata, job.class_names)

@@ -10,8 +10,10 @@ from dataclasses import dataclass, field
 from functools import cache as once
 from hashlib import sha256
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Final
 
+import msgpack
 import numpy as np
 import numpy.typing as npt
 
@@ -19,13 +21,63 @@ from bitfleet import export, protocol
 from bitfleet.common.installation import installed_version
 from bitfleet.common.progress import Progress, ignore
 from bitfleet.export.arithmetic import UInt8
-from bitfleet.export.cache import Cache
-from bitfleet.export.cache_folder import source_digest
-from bitfleet.export.check import Export, export_model
+from bitfleet.export.cache_folder import DIGEST_BYTES, MAX_ENTRY_BYTES, read_entry, source_digest, write_entry  # noqa: F401 (their old place)
+from bitfleet.export.check import Export, Report, export_model
 from bitfleet.export.errors import ExportError
 from bitfleet.export.workers import run_all
+from bitfleet.export.writer import parse, read_metadata
 from bitfleet.protocol.model.architecture import Architecture, Tensors
 from bitfleet.protocol.model.precision import Precision
+
+# --- The cache ---
+# Its keys are digests of all inputs (`ExportJob.key`).
+# The body of an entry (`export.cache_folder`) is msgpack [model, accuracy, pictures, bit-equal, largest difference,
+# predictions int64 little-endian].
+
+
+class Cache:
+    """A folder of exports. It may be deleted, in whole or in part, whenever no export is running.
+
+    Raises:
+        OSError: the folder cannot be created.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def get(self, key: str) -> Export | None:
+        """Return the cached export, or None if it is missing or damaged."""
+        body = read_entry(self.folder, key)
+        return None if body is None else _decode(body)
+
+    def put(self, key: str, export: Export) -> None:
+        """Store an export, replacing any entry with the same key.
+
+        Raises:
+            OSError: it cannot be written; nothing is left behind.
+        """
+        write_entry(self.folder, key, _encode(export))
+
+
+def _encode(export: Export) -> bytes:
+    report = export.report
+    predictions = report.predictions_N.astype("<i8").tobytes()
+    results = [report.pictures, report.bit_equal, report.largest_difference, predictions]
+    body: bytes = msgpack.packb([export.model, export.accuracy, *results])
+    return body
+
+
+def _decode(body: bytes) -> Export | None:
+    try:
+        model, accuracy, pictures, bit_equal, difference, predictions = msgpack.unpackb(body)
+        report = Report(pictures, bit_equal, difference, np.frombuffer(predictions, "<i8").astype(np.int64))
+        return Export(model, sha256(model).hexdigest(), report, accuracy, read_metadata(parse(model)))
+    except (ValueError, TypeError, msgpack.UnpackException, ExportError):
+        return None
+
+
+# --- Jobs ---
 
 Outcome = Export | ExportError
 """A job's result; the error names its precision."""

@@ -16,8 +16,8 @@ from bitfleet.common.files.outputs import Notify, ignore_note, make_output_folde
 from bitfleet.common.installation import installed_version
 from bitfleet.export.card import card
 from bitfleet.export.check import MAX_CLASSES_TOLD, Export, export_model
+from bitfleet.export.describe import CLASS_NAMES
 from bitfleet.export.errors import BundleError
-from bitfleet.export.usage import CLASS_NAMES
 from bitfleet.protocol.errors import RemoteProtocolError
 
 __all__ = [

@@ -27,9 +27,8 @@ from bitfleet.export.card_facts import (
     SYNTHETIC,
     accuracy_text,
 )
-from bitfleet.export.describe import Description, describe, identify
+from bitfleet.export.describe import Description, describe, identify, instructions, numbered_classes, read_class_names
 from bitfleet.export.errors import ExportError
-from bitfleet.export.usage import instructions, listed, read_class_names
 from bitfleet.export.writer import parse
 from bitfleet.protocol.classifier import confidence, flips, site
 from bitfleet.protocol.classifier.metadata import describe_layers
@@ -159,7 +158,7 @@ def _is_float(facts: Mapping[str, str]) -> bool:
 
 def _listed(names: list[str]) -> str:
     """Quote names that would be mistaken for the index before them."""
-    return listed([f"“{name}”" if name[:1].isdigit() else name for name in names])
+    return numbered_classes([f"“{name}”" if name[:1].isdigit() else name for name in names])
 
 
 def _at_device(facts: Mapping[str, str]) -> str:

@@ -14,8 +14,8 @@ import numpy.typing as npt
 
 from bitfleet.export import ort
 from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.describe import read_class_names
 from bitfleet.export.errors import ExportError
-from bitfleet.export.usage import read_class_names
 from bitfleet.export.writer import LOGITS, parse, read_metadata
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Float32

@@ -12,10 +12,9 @@ from bitfleet.common.progress import Progress, ignore
 from bitfleet.export import ort
 from bitfleet.export.arithmetic import UInt8
 from bitfleet.export.calibration import synthetic
-from bitfleet.export.describe import identify
+from bitfleet.export.describe import identify, read_class_names
 from bitfleet.export.errors import CheckFailed, ExportError
 from bitfleet.export.pictures import Pictures, load_pictures
-from bitfleet.export.usage import read_class_names
 from bitfleet.export.writer import LOGITS, attach_metadata, check_valid, parse
 from bitfleet.protocol.classifier import confidence
 from bitfleet.protocol.classifier.regions import Region

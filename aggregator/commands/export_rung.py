@@ -28,14 +28,13 @@ from bitfleet.common.files.outputs import make_parent_folder, write_outputs
 from bitfleet.common.progress import ProgressLog
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import say, say_note
-from bitfleet.export.cache import Cache
+from bitfleet.export.batch import Cache
 from bitfleet.export.card import card
 from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_text
-from bitfleet.export.commands.console import model_file_in, show
-from bitfleet.export.commands.target import write_for
+from bitfleet.export.commands.console import model_file_in, show, write_for
+from bitfleet.export.describe import read_class_names
 from bitfleet.export.errors import ExportError
 from bitfleet.export.targets import form_for
-from bitfleet.export.usage import read_class_names
 from bitfleet.export.writer import parse, read_metadata
 from bitfleet.protocol.classifier.metadata import describe_layers
 from bitfleet.protocol.model.rungs import parse_rung

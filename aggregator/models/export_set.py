@@ -24,8 +24,7 @@ from bitfleet.aggregator.storage.store import JobSession, StoreReader
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export, Model, Round
 from bitfleet.common.progress import Progress, ignore
 from bitfleet.common.spelling import spell
-from bitfleet.export.batch import export_all
-from bitfleet.export.cache import Cache
+from bitfleet.export.batch import Cache, export_all
 from bitfleet.export.errors import ExportError
 from bitfleet.export.writer import parse, read_metadata
 from bitfleet.protocol.classifier import confidence, feature_sums, held_out, site

@@ -2,7 +2,7 @@
 
 At so few bits, rounding each layer by itself loses the features, because the errors add up. Here both networks run side
 by side. Each convolution gets the weights that best give the *teacher's* outputs from the *student's* inputs
-(`least_squares`), so it makes up for the layers before it. The second one of a block does so for its shortcut too.
+(`rounding`), so it makes up for the layers before it. The second one of a block does so for its shortcut too.
 
 Shapes: N pictures, H rows, W columns, C channels, O output channels, X inputs of one output, P windows. Activations
 are [N, H, W, C], in which windows are fastest to copy.
@@ -18,10 +18,10 @@ from numpy.lib.stride_tricks import sliding_window_view
 from bitfleet.common.progress import Progress, ignore
 from bitfleet.export import blas
 from bitfleet.export.arithmetic import UInt8
-from bitfleet.export.calibration.least_squares import fitted_levels
+from bitfleet.export.calibration.rounding import fitted_levels
 from bitfleet.export.calibration.walk import parts
 from bitfleet.export.graph import codings_of
-from bitfleet.export.reference.windows import Values
+from bitfleet.export.reference import Values
 from bitfleet.protocol.model.architecture import (
     INPUT,
     INPUT_STEP,

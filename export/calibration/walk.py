@@ -16,16 +16,17 @@ from bitfleet.common.progress import Progress, ignore
 from bitfleet.export import blas
 from bitfleet.export.arithmetic import UInt8
 from bitfleet.export.graph import GroupNorm, Prelu
-from bitfleet.export.reference.networks import normalise_groups, prelu
-from bitfleet.export.reference.windows import (
+from bitfleet.export.reference import (
     Values,
     columns,
     features,
     maxpool,
+    normalise_groups,
     patch_elements,
     patches,
     per_channel,
     planes,
+    prelu,
 )
 from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Norm, Role, Tensors
 from bitfleet.protocol.model.precision import Float32

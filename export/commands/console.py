@@ -13,7 +13,7 @@ import numpy.typing as npt
 import typer
 
 from bitfleet.common.files.formats import ONNX, Format, check_ending
-from bitfleet.common.files.outputs import check_output_folder, make_parent_folder, write_output
+from bitfleet.common.files.outputs import check_output_folder, make_parent_folder, write_output, write_outputs
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import Table, class_table, console, progress_bar, say, say_note
 from bitfleet.export.errors import ExportError
@@ -21,6 +21,7 @@ from bitfleet.export.pictures import Pictures, chosen
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.targets import TARGETS
 
 ModelArgument = Annotated[Path, typer.Argument(metavar="MODEL", help="An exported .onnx file, or a bundle's folder.")]
 WeightsOption = Annotated[
@@ -138,3 +139,34 @@ def save(path: Path, data: bytes, form: Format | None = None) -> None:
     """Write an output, creating its folder if needed."""
     make_parent_folder(path)
     write_output(path, data, form, notify=say_note)
+
+
+# --- `--target` ---
+
+
+def _known_target(target: str) -> str:
+    if target.lower() not in TARGETS:
+        raise typer.BadParameter(f"{target!r}: expected one of {', '.join(TARGETS)}")
+    return target.lower()
+
+
+TargetOption = Annotated[
+    str | None,
+    typer.Option(
+        "--target",
+        parser=_known_target,
+        metavar="NAME",
+        help=f"Write files for an accelerator or another runtime: {', '.join(TARGETS)}.",
+    ),
+]
+
+
+def write_for(target: str, model: bytes, path: Path, pictures: Path | None) -> dict[str, Any]:
+    """Write a model for a target to `path`, with its other files next to it. Return the facts to show."""
+    from bitfleet.export.targets import files_for  # noqa: PLC0415 (the aggregator's commands start without ONNX)
+
+    with progress_bar(f"checking for {target}") as progress:
+        files, report = files_for(target, model, path, pictures, progress)
+    make_parent_folder(path)
+    write_outputs(files, notify=say_note)
+    return asdict(report)

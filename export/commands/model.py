@@ -11,18 +11,17 @@ from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import progress_bar, say, say_note
 from bitfleet.common.text_files import text_of
 from bitfleet.export.arithmetic import UInt8
-from bitfleet.export.batch import ExportJob, export_all
+from bitfleet.export.batch import Cache, ExportJob, export_all
 from bitfleet.export.bundle import MODEL_FILE, write_bundle
-from bitfleet.export.cache import Cache
 from bitfleet.export.card_facts import SYNTHETIC
 from bitfleet.export.check import Export, Report, spare_outputs
-from bitfleet.export.commands.calibrate import calibration_pictures, tensors_for
 from bitfleet.export.commands.console import (
     CacheOption,
     CalibrateOption,
     ClassNamesOption,
     JsonOption,
     PicturesOption,
+    TargetOption,
     WeightsOption,
     about,
     check_model_or_folder,
@@ -31,8 +30,9 @@ from bitfleet.export.commands.console import (
     rate,
     save,
     show,
+    write_for,
 )
-from bitfleet.export.commands.target import TargetOption, write_for
+from bitfleet.export.commands.weights import calibration_pictures, tensors_for
 from bitfleet.export.errors import ExportError
 from bitfleet.export.nested import write_nested
 from bitfleet.export.pictures import Pictures, names_of_folders

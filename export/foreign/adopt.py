@@ -128,7 +128,7 @@ def recognise(
     channels, colours, kernel, _ = first
     if kernel not in USUAL_EDGE:
         raise ExportError(f"conv1 has a kernel of {kernel}×{first[3]}: expected 7×7 or 3×3")
-    shape = input_shape or _usual_shape(first)
+    shape = input_shape or usual_shape(first)
     if shape[0] != colours:
         raise ExportError(f"input {shape_in_words(shape)} has {shape[0]} channels: conv1 reads {colours}")
     try:
@@ -142,7 +142,7 @@ def recognise(
     return network
 
 
-def _usual_shape(first: Shape) -> Shape:
+def usual_shape(first: Shape) -> Shape:
     """Return the pictures that a first convolution of this shape was designed for."""
     _, colours, kernel, _ = first
     edge = USUAL_EDGE.get(kernel, max(USUAL_EDGE.values()))

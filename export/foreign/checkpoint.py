@@ -23,7 +23,7 @@ import numpy.typing as npt
 from numpy.lib.npyio import NpzFile
 
 from bitfleet.export.errors import ExportError
-from bitfleet.export.foreign.found import Checkpoint, _require_size, widened
+from bitfleet.export.foreign.found import Checkpoint, require_size, widened
 from bitfleet.export.foreign.onnx_file import read_onnx
 from bitfleet.export.foreign.torch_file import _DAMAGE, read_torch
 
@@ -51,7 +51,7 @@ def read_safetensors(path: Path) -> Checkpoint:
         ExportError: it is truncated, its header is wrong, or it has numbers of an unknown type.
         OSError: it cannot be read.
     """
-    _require_size(path.stat().st_size)
+    require_size(path.stat().st_size)
     data = path.read_bytes()
     if len(data) < 8:
         raise ExportError(f"{len(data)} bytes are not a safetensors file")
@@ -68,7 +68,7 @@ def read_safetensors(path: Path) -> Checkpoint:
     entries = {name: entry for name, entry in header.items() if name != METADATA}
     stored = {name: _tensor(body, name, entry) for name, entry in entries.items()}
     halves = {name for name, entry in entries.items() if entry["dtype"] == "BF16"}
-    _require_size(sum(values.nbytes * (2 if name in halves else 1) for name, values in stored.items()))
+    require_size(sum(values.nbytes * (2 if name in halves else 1) for name, values in stored.items()))
     return Checkpoint(stored | {name: widened(stored[name]) for name in halves}, "safetensors")
 
 
@@ -92,7 +92,7 @@ def _tensor(body: memoryview, name: str, entry: Any) -> npt.NDArray[Any]:
 def _read_npz(path: Path) -> Checkpoint:
     try:
         with zipfile.ZipFile(path) as packed:
-            _require_size(sum(entry.file_size for entry in packed.infolist()))
+            require_size(sum(entry.file_size for entry in packed.infolist()))
         with path.open("rb") as stream, NpzFile(stream, allow_pickle=False) as archive:
             return Checkpoint({name: archive[name] for name in archive.files}, "numpy archive")
     except (*_DAMAGE, zlib.error, AttributeError, MemoryError) as error:

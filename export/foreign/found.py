@@ -31,7 +31,7 @@ class Checkpoint:
     input_shape: Shape | None = None
 
 
-def _require_size(total_bytes: int) -> None:
+def require_size(total_bytes: int) -> None:
     """Call this before allocating: a small file can describe tensors of any size."""
     if total_bytes > _MAX_BYTES:
         raise ExportError(

@@ -1,4 +1,4 @@
-"""Map the ResNet18 layer names of torchvision and timm to ours.
+"""Find a ResNet18 or a MobileNetV2 in a checkpoint, and map the layer names of torchvision and timm to ours.
 
     conv1, bn1                                  stem.conv
     layer1.0.conv1, layer1.0.bn1                layer1.0.conv1
@@ -26,6 +26,7 @@ import numpy.typing as npt
 from bitfleet.export.errors import ExportError
 from bitfleet.export.foreign.found import Arrays, shape_in_words
 from bitfleet.protocol.model.architecture import Architecture, Layer, Role, TensorSpec
+from bitfleet.protocol.networks.mobilenet import STAGES
 
 WRAPPERS: Final = ("state_dict", "model_state_dict", "model")
 """Keys under which training scripts keep the weights that they trained; they are preferred in this order."""
@@ -105,7 +106,7 @@ def find_networks(names: Collection[str], wanted: str | None = None) -> Places:
         ExportError: there is no network under `wanted`.
     """
     places = [name[: first.start()] for name in names if (first := _FIRST.search(name))]
-    found = sorted((place for place in places if f"{place}{_SECOND}" in names), key=_preference)
+    found = sorted((place for place in places if f"{place}{_SECOND}" in names), key=preference_of)
     taken = next((place for place in found if wanted is None or place.startswith((f"{wanted}.", f"{wanted}/"))), None)
     if taken is None and wanted is not None:
         there = ", ".join(place[:-1] for place in found if place) or "no names for its networks"
@@ -113,7 +114,7 @@ def find_networks(names: Collection[str], wanted: str | None = None) -> Places:
     return Places(taken or "", tuple(place for place in found if place != taken))
 
 
-def _preference(place: str) -> tuple[bool, int]:
+def preference_of(place: str) -> tuple[bool, int]:
     """Sort trained before averaged weights, then the top level before the usual wrappers before all others."""
     usual = ("", *WRAPPERS)
     wrapper = re.split("[./]", place)[0]
@@ -201,3 +202,38 @@ def _parts(arrays: Arrays, place: str) -> dict[str, Named]:
             shared = [*are_shared, False].index(False)
             parts.setdefault(".".join(words[: shared + 1]), {})[name] = values
     return parts
+
+
+# --- A MobileNetV2, whether timm or torchvision has named its layers ---
+
+_LANDMARK: Final = re.compile(r"(?<![^./])(blocks\.1\.0\.conv_pwl\.weight|2\.conv\.3\.running_var)$")
+"""In timm's names, and in those of torchvision's `features`, which other models take over under any name."""
+_FIRST_BLOCK: Final = {"0.0": "conv_dw", "0.1": "bn1", "1": "conv_pw", "2": "bn2"}
+_LATER_BLOCK: Final = {"0.0": "conv_pw", "0.1": "bn1", "1.0": "conv_dw", "1.1": "bn2", "2": "conv_pwl", "3": "bn3"}
+
+
+def find_mobilenet(arrays: Arrays) -> Named | None:
+    """Return its arrays under timm's names, or None if the file has no such network."""
+    named = plain(arrays)
+    places = [name[: found.start()] for name in named if (found := _LANDMARK.search(name))]
+    if not places:
+        return None
+    place = min(places, key=preference_of)
+    modules = _timm_modules()
+    renamed = {}
+    for name, values in named.items():
+        if name.startswith(place):
+            module, _, tensor = name.removeprefix(place).rpartition(".")
+            renamed[f"{modules.get(module, module)}.{tensor}"] = values
+    return renamed
+
+
+def _timm_modules() -> dict[str, str]:
+    """Map torchvision's modules to timm's, up to the block in which we cut the network."""
+    lengths = (1, *(blocks for _, blocks, _ in STAGES), 1)
+    blocks = (f"blocks.{stage}.{block}" for stage, length in enumerate(lengths) for block in range(length))
+    modules = {"0.0": "conv_stem", "0.1": "bn1"}
+    for number, block in enumerate(blocks, 1):
+        parts = _FIRST_BLOCK if number == 1 else _LATER_BLOCK
+        modules |= {f"{number}.conv.{old}": f"{block}.{new}" for old, new in parts.items()}
+    return modules

@@ -22,7 +22,7 @@ import numpy.typing as npt
 from onnx import ModelProto, NodeProto, TensorProto, helper, numpy_helper
 
 from bitfleet.export.errors import ExportError
-from bitfleet.export.foreign.found import Checkpoint, _require_size
+from bitfleet.export.foreign.found import Checkpoint, require_size
 from bitfleet.export.writer import parse
 from bitfleet.protocol.model.architecture import NORM_EPSILON, Shape
 
@@ -102,7 +102,7 @@ class OnnxGraph:
         if tensor is None:
             raise self.unexpected(node, f"a constant {name}")
         self._read_bytes += 4 * abs(prod(tensor.dims))  # as float32; many nodes may share one constant
-        _require_size(self._read_bytes)
+        require_size(self._read_bytes)
         if tensor.data_location == TensorProto.EXTERNAL:
             tensor = _loaded(tensor, self._folder)
         try:
@@ -195,7 +195,7 @@ def read_onnx(path: Path) -> Checkpoint:
         ExportError: the file is not ONNX, or has an unsupported node. The message gives its name and operator.
         OSError: the file cannot be read.
     """
-    _require_size(path.stat().st_size)
+    require_size(path.stat().st_size)
     graph = OnnxGraph(parse(path.read_bytes()), path.parent)
     reader = _Reader(graph)
     reader.network()

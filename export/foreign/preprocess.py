@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.export.errors import ExportError
-from bitfleet.export.reference.windows import columns, patches, planes
+from bitfleet.export.reference import columns, patches, planes
 from bitfleet.protocol.model.architecture import NORM_EPSILON, Layer
 from bitfleet.protocol.model.precision import Float32
 

@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.export.errors import ExportError
-from bitfleet.export.foreign.found import Checkpoint, _require_size, widened
+from bitfleet.export.foreign.found import Checkpoint, require_size, widened
 
 MAX_ELEMENTS: Final = 1 << 26
 """The size limit of one tensor. The largest in a ResNet18 at width 4 has 38 million elements."""
@@ -136,7 +136,7 @@ def _stored(archive: zipfile.ZipFile, name: str) -> bytes:
         raise ExportError(f"{name} is missing from the archive") from error
     if info.compress_type != zipfile.ZIP_STORED or info.flag_bits & 1:
         raise ExportError(f"{name} is compressed or encrypted: expected it as torch.save stores it")
-    _require_size(info.file_size)
+    require_size(info.file_size)
     if getattr(info, "CRC", None) == 0:  # saved after torch.serialization.set_crc32_options(False)
         del info.CRC  # zipfile then skips the check
     return archive.read(info)
@@ -246,7 +246,7 @@ def _read_views(archive: zipfile.ZipFile, root: str, views: Mapping[str, _View])
                 f"tensor {name}: offset {view.offset!r:.20}, shape {view.shape!r:.40}, strides {view.strides!r:.40}"
             )
         by_entry[f"{root}data/{view.storage.key}"].append(name)
-    _require_size(sum(map(_bytes_of, views.values())))
+    require_size(sum(map(_bytes_of, views.values())))
     arrays: dict[str, npt.NDArray[Any]] = {}
     for entry, names in by_entry.items():
         data = _stored(archive, entry)

@@ -57,8 +57,8 @@ def as_torch_module(
         raise Error(f"{network_title(network)} has no PyTorch module: expected ResNet18 or MobileNetV2")
     try:
         from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier  # noqa: PLC0415
+        from bitfleet.export.describe import read_class_names  # noqa: PLC0415
         from bitfleet.export.read_back import read_back  # noqa: PLC0415 (the extra `edge` has no ONNX)
-        from bitfleet.export.usage import read_class_names  # noqa: PLC0415
         from bitfleet.torch_module import TorchClassifier  # noqa: PLC0415 (PyTorch is optional)
     except ModuleNotFoundError as error:
         raise Error(lacking(error, "to_torch", "export") or str(error)) from error

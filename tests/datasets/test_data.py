@@ -18,7 +18,7 @@ from bitfleet.datasets.load import open_source
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.datasets.source import class_names
 from bitfleet.edge.training.remembered_pictures import remembering
-from bitfleet.export.commands.calibrate import calibration_pictures
+from bitfleet.export.commands.weights import calibration_pictures
 from bitfleet.protocol import networks
 from bitfleet.simulation.samples import load_digits
 

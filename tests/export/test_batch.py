@@ -19,8 +19,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.inputs.strategies import SMALL, random_tensors
 
-from bitfleet.export.batch import ExportJob, export_all
-from bitfleet.export.cache import DIGEST_BYTES, Cache
+from bitfleet.export.batch import DIGEST_BYTES, Cache, ExportJob, export_all
 from bitfleet.export.check import Export
 from bitfleet.export.errors import ExportError
 from bitfleet.export.workers import run_all, run_one
@@ -279,7 +278,7 @@ sys.path.insert(0, "tests/export")
 sys.path.insert(0, "tests")
 from test_batch import FIVE, job
 from bitfleet.export.batch import export_all
-from bitfleet.export.cache import Cache
+from bitfleet.export.batch import Cache
 
 def progress(done, _):
     print(done, flush=True)

@@ -14,8 +14,8 @@ from support.commands.documents import rows, section
 from support.servers.programs import skip_outside_ci
 
 from bitfleet.export.check import export_model
+from bitfleet.export.describe import runtimes
 from bitfleet.export.reference import reference_of
-from bitfleet.export.usage import runtimes
 from bitfleet.protocol.model.architecture import Architecture, Tensors
 from bitfleet.protocol.model.precision import Precision
 

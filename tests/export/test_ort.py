@@ -27,7 +27,7 @@ class Spy:
             print(os.environ.get("ORT_DISABLE_TELEMETRY"))
 os.environ.pop("ORT_DISABLE_TELEMETRY", None)
 sys.meta_path.insert(0, Spy())
-import bitfleet.export.commands.check
+import bitfleet.export.commands.inspect
 """
     root = Path(export.__file__).parents[2]
     ran = subprocess.run([sys.executable, "-c", spy], cwd=root, capture_output=True, text=True, check=True, timeout=120)

@@ -14,8 +14,7 @@ from support.fleets.stored_archives import COMPATIBILITY
 from bitfleet.export.calibration import synthetic
 from bitfleet.export.describe import describe
 from bitfleet.export.errors import ExportError
-from bitfleet.export.shapes import shape_faults
-from bitfleet.export.writer import attach_metadata, check_valid, parse, read_metadata
+from bitfleet.export.writer import attach_metadata, check_valid, parse, read_metadata, shape_faults
 from bitfleet.protocol.classifier.confidence import without_centres
 from bitfleet.protocol.model.precision import OF_AGENTS
 from bitfleet.protocol.operators.mending import mended

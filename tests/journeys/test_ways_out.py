@@ -15,7 +15,7 @@ from support.servers.mqtt_client import eventually
 
 import bitfleet
 from bitfleet.aggregator.config import load
-from bitfleet.export.shapes import shape_faults
+from bitfleet.export.writer import shape_faults
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import OF_AGENTS, Precision

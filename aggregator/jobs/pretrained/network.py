@@ -28,10 +28,8 @@ from bitfleet.aggregator.jobs.pretrained.retry_limit import RetryLimit, WaitTooL
 from bitfleet.common.number_formats import span
 from bitfleet.export.errors import ExportError
 from bitfleet.export.foreign.adopt import adopt
+from bitfleet.export.foreign.backbones import Recognised, adopt_cut, adopt_dinov2, recognise_network
 from bitfleet.export.foreign.checkpoint import READERS, _reader_by_content, read_checkpoint
-from bitfleet.export.foreign.cut import adopt_cut
-from bitfleet.export.foreign.dinov2 import adopt_dinov2
-from bitfleet.export.foreign.importer import Recognised, recognise_network
 from bitfleet.export.foreign.preprocess import Preprocessing
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.codec.payload import MAGIC

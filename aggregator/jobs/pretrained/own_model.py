@@ -8,9 +8,9 @@ from typing import Self
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.jobs.pretrained.default_ladders import rungs_below
 from bitfleet.export.card_facts import PRETRAINED, PRETRAINED_LICENCE
+from bitfleet.export.describe import read_class_names
 from bitfleet.export.errors import ExportError
 from bitfleet.export.read_back import EIGHT_BITS, ExportedModel, exported_facts, read_back
-from bitfleet.export.usage import read_class_names
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.class_names import class_list_error
 from bitfleet.protocol.classifier.metadata import START_FINE_TUNED, is_fine_tuned

@@ -72,10 +72,10 @@ _DEVICE: Final = (
 _MODEL: Final = (
     _of(f"{_A}.models", "request classes restore reset undo accept", list="models")
     | _of("bitfleet.export.commands.inspect", "", inspect="inspect_model", diff="compare_models")
-    | _of("bitfleet.export.commands.check", "check", card="write_card")
+    | _of("bitfleet.export.commands.inspect", "check", card="write_card")
     | _of("bitfleet.export.commands.model", "nested", build="export_models", slice="cut")
-    | _of("bitfleet.export.commands.adopt", "", adopt="adopt_checkpoint")
-    | _of("bitfleet.export.commands.calibrate", "calibrate")
+    | _of("bitfleet.export.commands.weights", "", adopt="adopt_checkpoint")
+    | _of("bitfleet.export.commands.weights", "calibrate")
     | _of(f"{_A}.plan", "mixed")
 )
 _JOB: Final = _of(f"{_A}.jobs", "add remove", list="jobs") | _of(f"{_A}.rounds", "rounds pause resume abort privacy")

@@ -29,7 +29,7 @@ from PIL import Image
 from bench.harness import finish, limited, options, peak_mb, progress, scratch, timed
 from bitfleet.datasets import load
 from bitfleet.edge.inference.sources import stored
-from bitfleet.export.commands.calibrate import calibration_pictures, tensors_for
+from bitfleet.export.commands.weights import calibration_pictures, tensors_for
 from bitfleet.export.pictures import load_pictures
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.model.initial import initial_tensors

@@ -37,7 +37,7 @@ PRELOADED: Final = (
     "bitfleet.edge.commands.agent",
     "bitfleet.edge.agent.service",
     "bitfleet.edge.training.engine.trainer",
-    "bitfleet.export.commands.check",
+    "bitfleet.export.commands.inspect",
     *("scipy.optimize", "sqlalchemy.dialects.sqlite", "typer.rich_utils"),
 )
 """None of them may start a thread, or keep a variable that is missing from `launcher.READ_AT_STARTUP`."""

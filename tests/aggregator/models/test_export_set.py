@@ -22,8 +22,7 @@ from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Device, Export, Model, Round, RoundState
-from bitfleet.export.batch import ExportJob
-from bitfleet.export.cache import Cache
+from bitfleet.export.batch import Cache, ExportJob
 from bitfleet.protocol.classifier.confidence import file_without_centres
 from bitfleet.protocol.model.precision import Precision
 

@@ -10,8 +10,7 @@ import torch
 
 from bitfleet.edge.training.reference.trainer import best_log_step
 from bitfleet.export.calibration import calibrated, chosen
-from bitfleet.export.calibration.calibrate import Moments, matched, measured
-from bitfleet.export.calibration.steps import SAMPLE, best_step
+from bitfleet.export.calibration.calibrate import SAMPLED_ACTIVATIONS, Moments, best_step, matched, measured
 from bitfleet.export.calibration.walk import Walk
 from bitfleet.export.errors import ExportError
 from bitfleet.export.reference import FloatNetwork, IntegerNetwork
@@ -51,7 +50,7 @@ def test_no_other_step_tried_has_less_error() -> None:
 
 def test_a_sample_sees_every_column() -> None:
     """With a fixed stride and sizes that are powers of two, it would see only column 0, whose values are small here."""
-    values = np.random.default_rng(0).uniform(0, 9, (SAMPLE // 16, 32, 16, 2)).astype(np.float32)
+    values = np.random.default_rng(0).uniform(0, 9, (SAMPLED_ACTIVATIONS // 16, 32, 16, 2)).astype(np.float32)
     values[:, :, 0] /= 9
     assert best_step(values, 8, signed=False) > 8 / 255
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from bitfleet.export.calibration import least_squares, synthetic
+from bitfleet.export.calibration import rounding, synthetic
 from bitfleet.export.calibration.calibrate import calibrated, stepped
 from bitfleet.export.calibration.refit import Network, can_refit, most_pictures, refit
 from bitfleet.export.reference import reference_of
@@ -86,9 +86,9 @@ def problem():
 
 def test_solving_in_blocks_agrees_with_numpy() -> None:
     products, goal = problem()
-    factor = least_squares.cholesky(products)
+    factor = rounding.cholesky(products)
     assert np.allclose(factor, np.linalg.cholesky(products), atol=1e-4)
-    assert np.allclose(least_squares.solved(factor, goal), np.linalg.solve(products, goal), atol=1e-6)
+    assert np.allclose(rounding.solved(factor, goal), np.linalg.solve(products, goal), atol=1e-6)
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3])
@@ -100,6 +100,6 @@ def test_descent_lowers_the_error_and_stays_on_the_grid(bits: int) -> None:
         return (codes * (products @ real)).sum(axis=0) ** 2 / (codes * (products @ codes)).sum(axis=0)
 
     before = explained()
-    least_squares.descend(codes, products, products @ real, bits)
+    rounding.descend(codes, products, products @ real, bits)
     assert (explained() > before).all()
     assert np.isin(codes, code_book(bits)).all()

@@ -10,7 +10,7 @@ import pytest
 
 from bitfleet.export.calibration import calibrated
 from bitfleet.export.calibration.rounding import rounded, rounded_layer
-from bitfleet.export.reference.windows import columns, patches
+from bitfleet.export.reference import columns, patches
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.model.architecture import Architecture, Kind, Tensors
 from bitfleet.protocol.model.precision import FP32, Precision, binary_step, fitted_step, quantize_weight

@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from bitfleet.export.calibration.steps import SAMPLE, activations, best_step, shared_step
+from bitfleet.export.calibration.calibrate import SAMPLED_ACTIVATIONS, activations, best_step, shared_step
 from bitfleet.protocol.model.precision import activation_range
 
 Values = npt.NDArray[Any]
@@ -20,7 +20,7 @@ def stored(values: Values, step: float, codes: tuple[int, int]) -> Values:
 @pytest.mark.scenario
 def test_rare_large_values_count_with_their_full_error() -> None:
     """They are one in ten thousand, so a sample would probably miss them."""
-    values = np.abs(np.random.default_rng(0).normal(0, 0.1, 40 * SAMPLE)).astype(np.float32)
+    values = np.abs(np.random.default_rng(0).normal(0, 0.1, 40 * SAMPLED_ACTIVATIONS)).astype(np.float32)
     values[::10_000] = 20
     best = best_step(values, 8, signed=False)
 

@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from samples.foreign_resnet import ResNet
 from torch import Tensor, nn
 
-from bitfleet.export.foreign.cut import timm_names
+from bitfleet.export.foreign.backbones import timm_names
 from bitfleet.export.foreign.preprocess import IMAGENET
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.networks import DEFAULT_NETWORK

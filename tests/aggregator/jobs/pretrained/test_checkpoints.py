@@ -17,7 +17,7 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.jobs.pretrained.network import is_checkpoint, load
 from bitfleet.export.card_facts import PRETRAINED_LICENCE
-from bitfleet.export.commands.adopt import adopt_checkpoint
+from bitfleet.export.commands.weights import adopt_checkpoint
 from bitfleet.export.errors import ExportError
 from bitfleet.export.foreign import read_checkpoint
 from bitfleet.export.reference import FloatNetwork

@@ -15,7 +15,7 @@ from bitfleet.aggregator.jobs.pretrained.network import CONFIG, WEIGHTS, load
 from bitfleet.export import ort
 from bitfleet.export.calibration.calibrate import stepped
 from bitfleet.export.check import check
-from bitfleet.export.foreign.cut import timm_names
+from bitfleet.export.foreign.backbones import timm_names
 from bitfleet.export.passes import to_onnx
 from bitfleet.export.reference import FloatNetwork, IntegerNetwork
 from bitfleet.protocol.errors import Unsupported

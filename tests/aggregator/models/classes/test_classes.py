@@ -14,7 +14,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models.classes import Proposal, agreed, known, name_classes
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.aggregator.storage.tables import Export
-from bitfleet.export.usage import read_class_names
+from bitfleet.export.describe import read_class_names
 from bitfleet.export.writer import parse, read_metadata
 from bitfleet.protocol.wire.messages import Classes
 

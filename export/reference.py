@@ -1,4 +1,4 @@
-"""The float and integer references, which run the layer table one layer at a time.
+"""A simple, slow NumPy implementation of the network, against which exported models are checked.
 
 The float reference computes in float64, so exported models match it only within a tolerance. The integer reference is a
 bit-exact implementation of `export.arithmetic`.
@@ -10,30 +10,148 @@ that is safe).
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Final, Self
+from functools import reduce
+from math import sqrt
+from typing import Any, Final, Self
 
 import numpy as np
+import numpy.typing as npt
+from numpy.lib.stride_tricks import sliding_window_view
 
 from bitfleet.export import arithmetic, blas
 from bitfleet.export.arithmetic import UInt8, dequantize, multiplier, pool_multiplier, requantize, store
 from bitfleet.export.graph import FoldedFloat, FoldedInteger, Graph, GroupNorm, Prelu
 from bitfleet.export.passes import float_numbers, integer_numbers
 from bitfleet.export.passes.pieces import EXACT_IN_FLOAT32, largest_sum
-from bitfleet.export.reference.transformer import transformer_features
-from bitfleet.export.reference.windows import (
-    Values,
-    columns,
-    convolved,
-    features,
-    maxpool,
-    patch_elements,
-    patches,
-    per_channel,
-    planes,
-)
+from bitfleet.export.positions import resize_positions
 from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer, Tensors
-from bitfleet.protocol.model.feature_layers import Transformer, cells
+from bitfleet.protocol.model.feature_layers import (
+    LAYER_NORM_EPSILON,
+    TRANSFORMER_BLOCKS,
+    Transformer,
+    cell_weights,
+    cells,
+)
+from bitfleet.protocol.model.initial import INITIAL_REACH
 from bitfleet.protocol.model.precision import FP32, Float32, Precision
+
+# --- Sliding windows and grouped sums of products ---
+# Shapes: N pictures, C channels, H rows, W columns; G groups of channels; O output channels of one group; X inputs of
+# one output (channels of the group times K·K); P output pixels.
+
+Values = npt.NDArray[Any]
+
+
+def maxpool(layer: Layer, x: Values) -> Values:
+    """Apply max pooling. Its inputs are non-negative, so zero padding does not affect the result."""
+    windows = _windows(layer, _padded(layer, x, 0))
+    shifted = (windows[..., row, column] for row, column in np.ndindex(layer.kernel, layer.kernel))
+    return reduce(np.maximum, shifted)  # many times as fast as `max` over two short axes
+
+
+def features(what: Values, where: Values) -> Values:
+    """Compute a `FEATURES` layer in floats, before its ReLU."""
+    means_NCG = where.reshape(*where.shape[:2], -1) @ cell_weights(where.shape[1:])
+    return np.concatenate([np.sqrt(what.mean(axis=(2, 3))), means_NCG.reshape(len(where), -1)], axis=1)
+
+
+def patches(layer: Layer, x: Values, pad: int = 0) -> Values:
+    """Extract the input window of each output pixel (im2col), [N, G, P, X]."""
+    padded = _padded(layer, x, pad)
+    if layer.kernel == 1:
+        inputs_NGXP = _windows(layer, padded).reshape(len(x), layer.groups, x.shape[1] // layer.groups, -1)
+        return inputs_NGXP.transpose(0, 1, 3, 2)
+    # Gathering by index is twice as fast as copying the windows, which loops over only K values at a time.
+    (places_CHWKK,) = _windows(layer, np.arange(padded[:1].size).reshape(padded[:1].shape))
+    corners_P1 = places_CHWKK[0, :, :, 0, 0].reshape(-1, 1)
+    offsets_G1X = places_CHWKK[:, 0, 0].reshape(layer.groups, 1, -1)
+    return padded.reshape(len(x), -1).take(corners_P1 + offsets_G1X, axis=1, mode="wrap")
+
+
+def convolved(layer: Layer, x: Values, weight_OX: Values, pad: int) -> Values:
+    """Compute a convolution's sums, [N, C, H, W]. Faster than with `patches`, because it copies whole rows."""
+    weight_GOX = weight_OX.reshape(layer.groups, len(weight_OX) // layer.groups, -1)
+    windows = _windows(layer, _padded(layer, x, pad)).transpose(0, 1, 4, 5, 2, 3)
+    inputs_NGXP = windows.reshape(len(x), layer.groups, weight_GOX.shape[2], -1)
+    return (weight_GOX @ inputs_NGXP).reshape(len(x), *layer.out_shape)
+
+
+def columns(layer: Layer, weight_OX: Values) -> Values:
+    """A weight as [G, X, O], to be multiplied by patches."""
+    return weight_OX.reshape(layer.groups, len(weight_OX) // layer.groups, -1).transpose(0, 2, 1)
+
+
+def planes(layer: Layer, sums_NGPO: Values) -> Values:
+    """Sums as [N, C, H, W]."""
+    return sums_NGPO.transpose(0, 1, 3, 2).reshape(len(sums_NGPO), *layer.out_shape)
+
+
+def per_channel(values_C: Values) -> Values:
+    """[C] to [C, 1, 1]."""
+    return values_C.reshape(-1, 1, 1)
+
+
+def patch_elements(layer: Layer) -> int:
+    """Count the values in one picture's patches."""
+    if layer.kind not in {Kind.CONV, Kind.MAXPOOL}:
+        return 1
+    return layer.in_shape[0] * layer.kernel**2 * layer.out_shape[1] * layer.out_shape[2]
+
+
+def _padded(layer: Layer, x: Values, pad: int) -> Values:
+    edge = (layer.padding, layer.padding)
+    return np.pad(x, ((0, 0), (0, 0), edge, edge), constant_values=pad)
+
+
+def _windows(layer: Layer, padded: Values) -> Values:
+    """A view of each output pixel's inputs, [N, C, H, W, K, K]."""
+    every = sliding_window_view(padded, (layer.kernel, layer.kernel), axis=(2, 3))
+    return every[:, :, :: layer.stride, :: layer.stride]
+
+
+# --- A transformer's features, with unquantized weights ---
+# Shapes: T tokens, C channels, H heads, D channels of a head.
+
+
+def transformer_features(row: Transformer, weight: Float32, picture_CHW: UInt8) -> Float32:
+    """Return one picture's features, before their ReLU."""
+    parameters = row.split_weight(weight)
+
+    def linear(name: str, x_TC: Values) -> Values:
+        bias_O = parameters[f"{name}.bias"]
+        return x_TC @ parameters[f"{name}.weight"].reshape(len(bias_O), -1).T + bias_O
+
+    def normalise(name: str, x_TC: Values) -> Values:
+        normal_TC = (x_TC - x_TC.mean(axis=1, keepdims=True)) / np.sqrt(
+            x_TC.var(axis=1, keepdims=True) + LAYER_NORM_EPSILON
+        )
+        return normal_TC * parameters[f"{name}.weight"] + parameters[f"{name}.bias"]
+
+    x_TC = linear("patches", patches(row, picture_CHW[None].astype(np.float32))[0, 0])
+    x_TC = np.vstack([parameters["class_token"], x_TC + resize_positions(parameters["positions"], row.grid)])
+    for block in range(TRANSFORMER_BLOCKS):
+        joined = linear(f"{block}.qkv", normalise(f"{block}.norm1", x_TC))
+        x_TC += linear(f"{block}.projection", _attend(joined, row.heads))
+        expanded = linear(f"{block}.expansion", normalise(f"{block}.norm2", x_TC))
+        x_TC += linear(f"{block}.reduction", _gelu(expanded))
+    x_TC = normalise("norm", x_TC)
+    return np.concatenate([x_TC[0], -x_TC[0], (x_TC[1:].mean(axis=0) + INITIAL_REACH) / 2])
+
+
+def _attend(joined: Values, heads: int) -> Values:
+    query_HTD, key_HTD, value_HTD = joined.reshape(len(joined), 3, heads, -1).transpose(1, 2, 0, 3)
+    scores_HTT = query_HTD @ key_HTD.transpose(0, 2, 1)
+    shares_HTT = np.exp(scores_HTT - scores_HTT.max(axis=2, keepdims=True))
+    mixed_HTD = shares_HTT @ value_HTD / shares_HTT.sum(axis=2, keepdims=True)
+    return mixed_HTD.transpose(1, 0, 2).reshape(len(joined), -1)
+
+
+def _gelu(x: Values) -> Values:
+    """The approximation of D. Hendrycks and K. Gimpel, arXiv 1606.08415, because NumPy has no error function."""
+    return x / 2 * (1 + np.tanh(sqrt(2 / np.pi) * x * (1 + 0.044715 * x * x)))
+
+
+# --- The float and integer networks, which run the table one layer at a time ---
 
 Operator = Callable[..., Values]
 """Takes a row of the table and the values of its inputs."""
@@ -232,3 +350,17 @@ class IntegerNetwork(Network):
 def _exact_type(node: FoldedInteger) -> type[np.floating]:
     """Return the smallest float type in which all sums of products are exact."""
     return np.float32 if largest_sum(node) < EXACT_IN_FLOAT32 else np.float64
+
+
+Reference = FloatNetwork | IntegerNetwork
+
+
+def reference_of(architecture: Architecture, precision: Precision, tensors: Tensors) -> Reference:
+    """Build the reference for a network's tensors at a precision.
+
+    Raises:
+        ExportError: the tensors do not fit the network.
+    """
+    if precision.is_float:
+        return FloatNetwork.of(architecture, tensors)
+    return IntegerNetwork.of(architecture, precision, tensors)
