@@ -77,7 +77,7 @@ class Job:
     precisions: Precisions = DEFAULT_PRECISIONS
     epochs: Annotated[int, Field(ge=1, le=1000)] = 1
     batch: Annotated[int, Field(ge=1, le=4096)] = 32
-    optimizers: Annotated[float, Field(gt=0, le=10)] = 0.1
+    learning_rate: Annotated[float, Field(gt=0, le=10)] = 0.1
     learning_rate_decay: Annotated[float, Field(gt=0, le=1)] = 1.0
     min_devices: Annotated[int, Field(ge=1)] = 1
     quorum: Annotated[float, Field(gt=0, le=1)] = 0.5

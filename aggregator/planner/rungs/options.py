@@ -297,7 +297,7 @@ class Option:
     latency_ms: float | None
     memory_bytes: int
     accuracy: Expected
-    learning_value: float
+    learning: float
     download_bytes: int | None = None
     named: RungNamer = field(default=str, compare=False, repr=False)
     beats: Collection[str] = ()
