@@ -17,28 +17,11 @@ from fastapi import FastAPI, HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from bitfleet.aggregator import ports
-from bitfleet.aggregator.api import (
-    accounts,
-    agent_routes,
-    audit,
-    blob_routes,
-    bulk,
-    device_routes,
-    export_routes,
-    history,
-    ladder,
-    leaf_routes,
-    member_routes,
-    models,
-    problems,
-    rounds,
-    routes,
-)
-from bitfleet.aggregator.api.agent_routes import PATH as AGENTS
+from bitfleet.aggregator.api import problems
 from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.routing import open_to_all
-from bitfleet.aggregator.api.timing_routes import timing
+from bitfleet.aggregator.api.routes import devices, files, fleet, leaves, members, models, open_to_all
+from bitfleet.aggregator.api.routes.members import AGENTS
 from bitfleet.aggregator.roles import ANONYMOUS
 from bitfleet.aggregator.transport.certificates import SERVER, Keyring
 from bitfleet.common.installation import installed_version
@@ -55,30 +38,23 @@ MAX_HEADERS_BYTES: Final = 64 * 1024
 """The limit per request. Browsers send a few kilobytes, including the cookies of other services on this host."""
 ROUTERS: Final = (
     open_to_all,
-    timing,
-    blob_routes.blobs,
-    routes.figures,
-    routes.reading,
-    routes.writing,
-    device_routes.reading,
-    device_routes.writing,
-    bulk.writing,
-    rounds.reading,
-    rounds.writing,
-    ladder.reading,
-    ladder.writing,
-    export_routes.downloads,
+    files.router,
+    fleet.figures,
+    fleet.reading,
+    fleet.writing,
+    devices.reading,
+    devices.writing,
+    devices.in_bulk,
+    models.downloads,
     models.reading,
     models.writing,
-    history.over_time,
-    accounts.reading,
-    member_routes.identity,
-    audit.reading,
-    audit.downloads,
-    agent_routes.agents,
-    leaf_routes.reading,
-    leaf_routes.writing,
-    leaf_routes.handed_on,
+    members.reading,
+    members.writing,
+    members.downloads,
+    members.agents,
+    leaves.reading,
+    leaves.writing,
+    leaves.handed_on,
 )
 START_WITHIN_S: Final = 10.0
 GOODBYE_WITHIN_S: Final = 3
@@ -99,7 +75,7 @@ def build_app(api: ApiContext) -> FastAPI:
         app.include_router(router)
     app.add_middleware(AnswerHead)
     app.add_middleware(BodyLimit)
-    leaf_routes.install(app, api.fleet.peers)
+    leaves.install(app, api.fleet.peers)
     return app
 
 

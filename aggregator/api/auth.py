@@ -16,8 +16,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from bitfleet.aggregator.api import problems
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.device_schemas import DEVICE
 from bitfleet.aggregator.api.users import TooManyWrongTokens, digest_of
+from bitfleet.aggregator.api.views.members import DEVICE
 from bitfleet.aggregator.roles import ANONYMOUS, Actor, least
 from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.aggregator.transport.leaves import peers

@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field
 from sqlalchemy.exc import DBAPIError
 from starlette.exceptions import HTTPException
 
-from bitfleet.aggregator.api.paging import BadCursor
+from bitfleet.aggregator.api.queries import BadCursor
 from bitfleet.aggregator.errors import Busy, CommandRefused, Fault, storage_failure
 
 STATUS: Final = {

@@ -8,8 +8,7 @@ from urllib.parse import quote, urlencode
 import typer
 
 from bitfleet.aggregator.api.client import ClientError
-from bitfleet.aggregator.api.columns import Columns
-from bitfleet.aggregator.api.words import Json, ago
+from bitfleet.aggregator.api.views import Columns, Json, ago
 from bitfleet.aggregator.commands.console import JsonOption, Server, show
 from bitfleet.aggregator.commands.option_groups import with_groups
 from bitfleet.aggregator.members.rollout_plan import SHARES, SOAK_S, TOLERANCE

@@ -9,9 +9,15 @@ from typing import Annotated, Final
 import typer
 from rich.console import RenderableType
 
-from bitfleet.aggregator.api import actions
-from bitfleet.aggregator.api.actions import as_csv
-from bitfleet.aggregator.api.words import Json, some_of
+from bitfleet.aggregator.api.views import Json, some_of
+from bitfleet.aggregator.api.views.audit import (
+    ACTIONS,
+    Only,
+    action_verb,
+    audit_as_csv,
+    describe_details,
+    entry_objects,
+)
 from bitfleet.aggregator.commands.console import JsonOption, Server, id_of, query, show
 from bitfleet.common.terminal import Table
 
@@ -29,7 +35,7 @@ def audit(
     device: Annotated[str, typer.Option(help="Only entries about this device.")] = "",
     action: Annotated[str, typer.Option(help="Only this action, such as set_budget or sign_in.")] = "",
     only: Annotated[
-        actions.Only | None,
+        Only | None,
         typer.Option(help="Only what people did, what devices did, or what was rejected."),
     ] = None,
     since: Annotated[datetime | None, typer.Option(help="First day.", formats=DAY, metavar="YYYY-MM-DD")] = None,
@@ -46,14 +52,14 @@ def audit(
     """
     if csv and as_json:
         raise typer.BadParameter("give either --csv or --json")
-    if action and action not in actions.ACTIONS:
-        raise typer.BadParameter(f"--action {action}: expected one of {', '.join(actions.ACTIONS)}")
+    if action and action not in ACTIONS:
+        raise typer.BadParameter(f"--action {action}: expected one of {', '.join(ACTIONS)}")
     most = min(last or (sys.maxsize if csv else SHOWN), sys.maxsize)
     days = {"since": since and _midnight(since), "until": until and _midnight(until, days_later=1)}
     wanted = {"who": who, "device": device and id_of(server, device), "action": action, "only": only, **days}
     entries = list(islice(server.rows(query("/audit", newest_first="true", limit=min(most, PAGE), **wanted)), most))
     if csv:
-        sys.stdout.buffer.write(as_csv(entries))
+        sys.stdout.buffer.write(audit_as_csv(entries))
     else:
         show(entries, _table, as_json=as_json)
 
@@ -71,7 +77,7 @@ def _table(entries: list[Json]) -> RenderableType:
     table = Table("when", "who", "action", "object", "outcome", "details", "role")
     for row in entries:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["at"]))
-        did = actions.verb(row["action"])
-        to = some_of(actions.objects(row))
-        table.add_row(when, row["who"], did, to, row["outcome"], actions.details(row["detail"]), row["role"])
+        did = action_verb(row["action"])
+        to = some_of(entry_objects(row))
+        table.add_row(when, row["who"], did, to, row["outcome"], describe_details(row["detail"]), row["role"])
     return table

@@ -12,7 +12,7 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from bitfleet.aggregator.api.words import Json
+from bitfleet.aggregator.api.views import Json
 from bitfleet.aggregator.commands.console import JsonOption, Server, StateOption, show
 from bitfleet.aggregator.storage.state_dir import default_state_dir
 from bitfleet.common.number_formats import plural, size

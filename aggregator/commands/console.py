@@ -15,8 +15,8 @@ import typer
 from rich.console import RenderableType
 
 from bitfleet.aggregator.api.client import Client, ClientError, find
-from bitfleet.aggregator.api.columns import Columns, cell_of
-from bitfleet.aggregator.api.words import Json, rung_namer, some_of
+from bitfleet.aggregator.api.views import Columns, Json, cell_of, some_of
+from bitfleet.aggregator.api.views.models import rung_namer
 from bitfleet.aggregator.storage.state_dir import likely_state_dir
 from bitfleet.common.number_formats import plural
 from bitfleet.common.terminal import Table, console, say

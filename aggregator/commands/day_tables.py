@@ -2,7 +2,9 @@
 
 from collections.abc import Callable, Mapping
 
-from bitfleet.aggregator.api.words import Json, choice_heading, day_joules
+from bitfleet.aggregator.api.views import Json
+from bitfleet.aggregator.api.views.energy import day_joules
+from bitfleet.aggregator.api.views.explanation import choice_heading
 from bitfleet.aggregator.commands.console import bar
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
 from bitfleet.common.number_formats import figure, size

@@ -10,24 +10,10 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from bitfleet.aggregator.api.columns import Columns
-from bitfleet.aggregator.api.words import (
-    Json,
-    accuracy_basis,
-    ago,
-    expected_accuracies,
-    model_accuracy,
-    model_title,
-    not_asked,
-    not_fine_tuning,
-    not_offered,
-    presence,
-    rung_heading,
-    rung_namer,
-    running,
-    short_accuracies,
-    some_of,
-)
+from bitfleet.aggregator.api.views import Columns, Json, ago, some_of
+from bitfleet.aggregator.api.views.devices import not_asked, not_fine_tuning, presence, running
+from bitfleet.aggregator.api.views.explanation import accuracy_basis, expected_accuracies, short_accuracies
+from bitfleet.aggregator.api.views.models import model_accuracy, model_title, not_offered, rung_heading, rung_namer
 from bitfleet.aggregator.commands.console import (
     Bulk,
     DeviceArgument,

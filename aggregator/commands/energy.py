@@ -11,7 +11,8 @@ from rich.console import Group, RenderableType
 
 from bitfleet.aggregator.api.client import Client, ClientError
 from bitfleet.aggregator.api.time_zones import local_zone
-from bitfleet.aggregator.api.words import ENERGY_SOURCES, USED_MEANS, USES, Json, battery_life, charge, use_label, used
+from bitfleet.aggregator.api.views import Json
+from bitfleet.aggregator.api.views.energy import ENERGY_SOURCES, USED_MEANS, USES, battery_life, charge, use_label, used
 from bitfleet.aggregator.commands.console import Bulk, JsonOption, Server, id_of, query, show
 from bitfleet.common.number_formats import energy_text, size
 from bitfleet.common.terminal import Table, shown

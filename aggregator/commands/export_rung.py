@@ -12,9 +12,8 @@ from urllib.parse import quote
 
 from pydantic import TypeAdapter
 
-from bitfleet.aggregator.api import export_plan
 from bitfleet.aggregator.api.client import Client
-from bitfleet.aggregator.api.export_plan import ExportPlan, ExportState
+from bitfleet.aggregator.api.queries.export import ExportPlan, ExportState, export_plan, with_card_facts
 from bitfleet.aggregator.commands.console import query
 from bitfleet.aggregator.jobs.job import SOLVED, Job
 from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
@@ -103,14 +102,14 @@ def from_folder(state: Path, job: str, order: Order, fleet: str | None, cache: P
     blobs = BlobReader(state / state_dir.BLOBS)
     with closing(StoreReader(state_dir.database_of(state))) as store, blobs.held():
         with store.of(job).reading() as session:
-            plan = export_plan.plan(session, settings, order)
+            plan = export_plan(session, settings, order)
             if plan.version is None:
                 raise ExportError(plan.text)
             row = session.get_one(Model, plan.version)
         model = export_set.file_of(store.of(job), blobs, row, plan.rung, fleet, Cache(cache) if cache else None)
         audit.leave(state, "export", rung=plan.rung, job=job)
         with store.of(job).reading() as session:
-            return Fetched(plan, export_plan.with_card_facts(session, row, plan.rung, model))
+            return Fetched(plan, with_card_facts(session, row, plan.rung, model))
 
 
 def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, *, as_json: bool) -> None:

@@ -12,28 +12,19 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from bitfleet.aggregator.api.client import ClientError
-from bitfleet.aggregator.api.columns import Columns
-from bitfleet.aggregator.api.round_words import round_state
-from bitfleet.aggregator.api.words import (
-    Json,
-    ago,
-    at,
-    day_joules,
-    doing,
+from bitfleet.aggregator.api.views import Columns, Json, ago, at, some_of
+from bitfleet.aggregator.api.views.devices import doing, not_asked, not_fine_tuning, presence, running
+from bitfleet.aggregator.api.views.energy import day_joules, used
+from bitfleet.aggregator.api.views.fleet import outlook
+from bitfleet.aggregator.api.views.models import (
     model_accuracy,
     model_title,
-    not_asked,
-    not_fine_tuning,
-    outlook,
-    presence,
     rung_heading,
     rung_namer,
-    running,
     short_accuracy,
-    some_of,
     unused_rungs,
-    used,
 )
+from bitfleet.aggregator.api.views.rounds import round_state
 from bitfleet.aggregator.commands.console import JobOption, JsonOption, Server, VerboseOption, query, show, table_of
 from bitfleet.aggregator.commands.gains import gain_lines, gain_table
 from bitfleet.aggregator.commands.invitation import url_for_devices

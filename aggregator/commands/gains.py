@@ -4,7 +4,7 @@ from typing import Final
 
 from rich.console import RenderableType
 
-from bitfleet.aggregator.api.words import Json
+from bitfleet.aggregator.api.views import Json
 from bitfleet.common.terminal import Table, shown
 from bitfleet.protocol.classifier.gain import TITLES, Verdict
 

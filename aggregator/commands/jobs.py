@@ -5,8 +5,8 @@ from urllib.parse import quote
 
 import typer
 
-from bitfleet.aggregator.api.columns import Columns
-from bitfleet.aggregator.api.round_words import round_state
+from bitfleet.aggregator.api.views import Columns
+from bitfleet.aggregator.api.views.rounds import round_state
 from bitfleet.aggregator.commands.console import JsonOption, Server, show
 from bitfleet.aggregator.commands.invitation import invitation
 from bitfleet.common.spelling import NETWORKS

@@ -10,8 +10,8 @@ import typer
 from rich.console import Group, RenderableType
 
 from bitfleet.aggregator.api.client import Client, ClientError
-from bitfleet.aggregator.api.columns import Columns
-from bitfleet.aggregator.api.words import Json, is_unused, not_offered, rung_heading, rung_namer, unused_rungs
+from bitfleet.aggregator.api.views import Columns, Json
+from bitfleet.aggregator.api.views.models import is_unused, not_offered, rung_heading, rung_namer, unused_rungs
 from bitfleet.aggregator.commands.console import (
     JobOption,
     JsonOption,

@@ -12,7 +12,7 @@ import typer
 from rich.console import Group, RenderableType
 
 from bitfleet.aggregator.api.client import Client
-from bitfleet.aggregator.api.words import Json
+from bitfleet.aggregator.api.views import Json
 from bitfleet.aggregator.commands.console import JsonOption, client, query, show
 from bitfleet.common.number_formats import size
 from bitfleet.common.terminal import Table, shown

@@ -9,8 +9,8 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from bitfleet.aggregator.api.round_results import COLUMNS, RoundResult, rounds_as_csv
-from bitfleet.aggregator.api.round_words import round_kind, round_state, training_facts, training_state, training_title
-from bitfleet.aggregator.api.words import Json, at
+from bitfleet.aggregator.api.views import Json, at
+from bitfleet.aggregator.api.views.rounds import round_kind, round_state, training_facts, training_state, training_title
 from bitfleet.aggregator.commands.console import JobOption, JsonOption, Server, fleet_rung_namer, query, show
 from bitfleet.common.number_formats import size
 from bitfleet.common.spelling import spell

@@ -7,7 +7,8 @@ from urllib.parse import quote
 
 import typer
 
-from bitfleet.aggregator.api.columns import APPLICANTS, TOKENS, USERS, Columns
+from bitfleet.aggregator.api.views import Columns
+from bitfleet.aggregator.api.views.members import APPLICANTS, TOKENS, USERS
 from bitfleet.aggregator.commands.console import DeviceArgument, JsonOption, Server, show
 from bitfleet.aggregator.commands.invitation import invitation
 from bitfleet.aggregator.commands.option_groups import with_groups

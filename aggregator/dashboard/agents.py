@@ -5,9 +5,9 @@ from functools import partial
 from math import ceil
 from typing import Final
 
-from bitfleet.aggregator.api.device_schemas import DeviceAgentView
-from bitfleet.aggregator.api.members import AgentView, agent_views, device_agent_views
-from bitfleet.aggregator.api.paging import Window
+from bitfleet.aggregator.api.queries import Window
+from bitfleet.aggregator.api.queries.members import agent_views, device_agent_views
+from bitfleet.aggregator.api.views.members import AgentView, DeviceAgentView
 from bitfleet.aggregator.dashboard import dialogs, words
 from bitfleet.aggregator.dashboard.forms import offer
 from bitfleet.aggregator.dashboard.frame import Page

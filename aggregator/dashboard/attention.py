@@ -5,9 +5,10 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import queries
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.models import DoubtView, accept_fall, accept_labels, undo_fall
+from bitfleet.aggregator.api.control.fleet_commands import accept_fall, accept_labels, undo_fall
+from bitfleet.aggregator.api.queries.models import classes_view
+from bitfleet.aggregator.api.views.models import DoubtView
 from bitfleet.aggregator.dashboard import dialogs
 from bitfleet.aggregator.dashboard.forms import Field, Question, Values, offer
 from bitfleet.aggregator.dashboard.live import PageContext
@@ -41,7 +42,7 @@ class View:
     def __init__(self, session: JobSession, context: PageContext) -> None:
         self.problems = health.current(session, context.api.fleet)
         actions = {problem.action for problem in self.problems}
-        self.classes = queries.classes_view(session, context.api.context) if "name_classes" in actions else None
+        self.classes = classes_view(session, context.api.context) if "name_classes" in actions else None
         self.incident = (
             accuracy.current_incident(session, context.api.context) if actions & {"undo_fall", "accept_fall"} else None
         )

@@ -12,8 +12,8 @@ from fastapi import APIRouter, Form, Request, Response
 from sqlalchemy import select
 
 from bitfleet.aggregator.api import problems
-from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer
 from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.views.changes import ChangeAnswer
 from bitfleet.aggregator.dashboard.forms import Field, Question, Values
 from bitfleet.aggregator.dashboard.ingress import url_for_devices
 from bitfleet.aggregator.dashboard.live import PageContext

@@ -3,8 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from bitfleet.aggregator.api.day_views import DayView, PartView
-from bitfleet.aggregator.api.words import day_joules
+from bitfleet.aggregator.api.views.energy import DayView, PartView, day_joules
 from bitfleet.aggregator.dashboard.parts import Column, box, say, table
 from bitfleet.aggregator.dashboard.words import NOTHING
 

@@ -9,20 +9,14 @@ from typing import Final
 
 from sqlalchemy import select
 
-from bitfleet.aggregator.api import queries, summaries
-from bitfleet.aggregator.api.day_views import DayView, RungDayView
-from bitfleet.aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
-from bitfleet.aggregator.api.ladder import LadderView, ladder_view
-from bitfleet.aggregator.api.words import (
-    choice_heading,
-    day_joules,
-    expected_accuracies,
-    model_title,
-    not_offered,
-    running,
-    short_accuracies,
-    used,
-)
+from bitfleet.aggregator.api.queries.devices import device_detail, group_names
+from bitfleet.aggregator.api.queries.ladder import ladder_view
+from bitfleet.aggregator.api.queries.models import newest_version
+from bitfleet.aggregator.api.views.devices import DeviceDetail, Receipt, limit_j, running
+from bitfleet.aggregator.api.views.energy import DayView, RungDayView, day_joules, used
+from bitfleet.aggregator.api.views.explanation import choice_heading, expected_accuracies, short_accuracies
+from bitfleet.aggregator.api.views.members import DeviceAgentView
+from bitfleet.aggregator.api.views.models import LadderView, model_title, not_offered
 from bitfleet.aggregator.dashboard import dialogs, ladder, words
 from bitfleet.aggregator.dashboard.day import show_day
 from bitfleet.aggregator.dashboard.devices import budget, runs
@@ -126,16 +120,16 @@ class View:
 
 def read(session: JobSession, context: PageContext) -> View:
     name = context.request.path_params["name"]
-    device = queries.device_detail(session, context.api.fleet, name)
+    device = device_detail(session, context.api.fleet, name)
     if device is None:
         raise Missing(f"No device of this fleet is named {name}.")
-    newest = queries.newest_version(session)
+    newest = newest_version(session)
     accuracies = select(Export.precision, Export.accuracy).where(Export.version == newest, Export.accuracy.is_not(None))
     file = session.get(Export, (device.model_version, device.model_precision or device.precision))
     is_kept = file is not None and forgotten.can_download(session, context.api.fleet.blobs, file.digest)
     found: dict[str, float] = dict(session.execute(accuracies).all())  # type: ignore[arg-type]  # rows are pairs
     pace = context.cached(device.last_update_at, partial(pace_of, session, name))
-    groups = summaries.groups(session)
+    groups = group_names(session)
     before = session.job
     session.enter(device.job)
     job = context.api.fleet.jobs[device.job]

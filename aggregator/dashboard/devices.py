@@ -9,14 +9,15 @@ from sqlalchemy import select
 from sqlalchemy.orm import InstrumentedAttribute
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import queries, summaries
 from bitfleet.aggregator.api.auth import sent_by_root
-from bitfleet.aggregator.api.columns import APPLICANTS, TOKENS
-from bitfleet.aggregator.api.device_schemas import DeviceView
-from bitfleet.aggregator.api.members import ApplicantView, TokenView, applicant_views, token_views
-from bitfleet.aggregator.api.paging import Window
-from bitfleet.aggregator.api.queries import DeviceFilter
-from bitfleet.aggregator.api.words import rung_namer
+from bitfleet.aggregator.api.queries import Window
+from bitfleet.aggregator.api.queries.devices import DeviceFilter, device_count, device_counts, device_views, group_names
+from bitfleet.aggregator.api.queries.fleet import leaf_views
+from bitfleet.aggregator.api.queries.members import applicant_views, token_views
+from bitfleet.aggregator.api.queries.models import weight_bits
+from bitfleet.aggregator.api.views.devices import DeviceView
+from bitfleet.aggregator.api.views.members import APPLICANTS, TOKENS, ApplicantView, TokenView
+from bitfleet.aggregator.api.views.models import rung_namer
 from bitfleet.aggregator.dashboard import card_dialog, dialogs, words
 from bitfleet.aggregator.dashboard.forms import Question, offer
 from bitfleet.aggregator.dashboard.frame import ROOT_PAGE, Page
@@ -78,18 +79,18 @@ class View:
         self.filter = only
         by = ORDERS.get(order.lstrip("-"))
         window = Window(context.shown(STEP))
-        found = queries.device_views(session, fleet, window, only, by=[by] if by else [], descending=order[:1] == "-")
+        found = device_views(session, fleet, window, only, by=[by] if by else [], descending=order[:1] == "-")
         self.rows = found.rows
-        self.matching = queries.device_count(session, only)
-        self.states = summaries.device_counts(session)
-        self.groups = summaries.groups(session)
+        self.matching = device_count(session, only)
+        self.states = device_counts(session)
+        self.groups = group_names(session)
         precisions = select(Device.precision).where(Device.precision != "", Device.job == only.job).distinct()
-        self.precisions = sorted(session.scalars(precisions), key=summaries.weight_bits, reverse=True)
+        self.precisions = sorted(session.scalars(precisions), key=weight_bits, reverse=True)
         job = context.api.context.job
         self.named = job.rung_name
         self.applicants = applicant_views(session) if context.may("applicants") else []
         self.tokens = token_views(session, context.now) if context.may("tokens") else []
-        self.leaves = queries.leaf_views(fleet)
+        self.leaves = leaf_views(fleet)
         if context.selected:
             gone = set(session.scalars(select(Device.id).where(Device.revoked | (Device.job != only.job))))
             context.selected -= gone
@@ -97,7 +98,7 @@ class View:
 
 def _matching(context: PageContext, only: DeviceFilter) -> list[str]:
     with context.api.context.store.reading() as session:
-        return [row.id for row in queries.device_views(session, context.api.fleet, only=only).rows]
+        return [row.id for row in device_views(session, context.api.fleet, only=only).rows]
 
 
 def _may_select(context: PageContext) -> bool:

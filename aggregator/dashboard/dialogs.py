@@ -7,9 +7,13 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from bitfleet.aggregator.api import bulk, device_routes, fleet_commands, large_changes, routes, users
-from bitfleet.aggregator.api.agent_routes import roll_out
-from bitfleet.aggregator.api.bulk_schemas import (
+from bitfleet.aggregator.api import users
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.control import bulk, fleet_commands
+from bitfleet.aggregator.api.control.fleet_commands import fetch_log, roll_out
+from bitfleet.aggregator.api.routes import fleet as fleet_routes
+from bitfleet.aggregator.api.views import some_of
+from bitfleet.aggregator.api.views.changes import (
     Change,
     ChangeAnswer,
     Release,
@@ -20,10 +24,8 @@ from bitfleet.aggregator.api.bulk_schemas import (
     SetQuarantine,
     SetRung,
 )
-from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.fleet_schemas import JobRequest, JobView
-from bitfleet.aggregator.api.members import AgentAnswer, RolloutRequest
-from bitfleet.aggregator.api.words import some_of
+from bitfleet.aggregator.api.views.fleet import JobRequest, JobView
+from bitfleet.aggregator.api.views.members import AgentAnswer, RolloutRequest
 from bitfleet.aggregator.dashboard.forms import Field, Question, Values
 from bitfleet.aggregator.dashboard.parts import box, command, say
 from bitfleet.aggregator.errors import CommandRefused, Fault
@@ -71,7 +73,7 @@ def cancel_change() -> Question:
         "Cancel the incomplete change?",
         "The devices that it has reached keep it. The others stay as they are.",
         "Cancel change",
-        lambda api, _: large_changes.cancel(api),
+        lambda api, _: bulk.cancel(api),
         lambda names: f"Cancelled for {plural(len(names), 'device')}",
     )
 
@@ -131,7 +133,7 @@ def add_job(groups: Sequence[str]) -> Question:
     def add(api: ApiContext, values: Values) -> JobView:
         chosen = [values["group"]] if values["group"] else []
         request = JobRequest.model_construct(name=values["name"], groups=chosen, network=values.get("network", ""))
-        return routes.add_job(api, request)
+        return fleet_routes.add_job(api, request)
 
     networks = {"": "Default"} | {name: each.title for name, each in PRETRAINED.items()}
     hint = "By default, the main job's. MobileNetV2 suits the smallest boards, and DINOv2 the fastest."
@@ -230,7 +232,7 @@ def log_of_device(device: str) -> Question:
         f"Log of {device}",
         "Fetching the latest lines from the device. This may take a few seconds.",
         "Try again",
-        lambda api, _: device_routes.fetch_log(api, device),
+        lambda api, _: fetch_log(api, device),
         result=lambda lines: _show_log(device, lines),
         at_once=True,
     )

@@ -9,18 +9,22 @@ from typing import Final
 from sqlalchemy import func, select
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.api import timeline
-from bitfleet.aggregator.api.accounts import AccountView, account_views
-from bitfleet.aggregator.api.history import (
+from bitfleet.aggregator.api.queries.audit import BUDGETS, EVENT_ACTIONS, command_events
+from bitfleet.aggregator.api.queries.energy import account_views, history_view, step_start
+from bitfleet.aggregator.api.views.energy import (
+    USED_MEANS,
+    USES,
+    AccountView,
     HistoryDevice,
     HistoryFigures,
     HistoryPoint,
     HistoryView,
     Step,
-    begin,
-    history_view,
+    battery_life,
+    charge,
+    use_label,
+    used,
 )
-from bitfleet.aggregator.api.words import USED_MEANS, USES, battery_life, charge, use_label, used
 from bitfleet.aggregator.dashboard import charts, words
 from bitfleet.aggregator.dashboard.frame import Page
 from bitfleet.aggregator.dashboard.live import PageContext
@@ -82,7 +86,7 @@ class View:
         rows = select(Device).where(Device.id == self.device if self.device else is_limited)
         shown = session.scalars(rows.order_by(Device.id).limit(context.shown(STEP) + 1)).all()
         self.accounts = account_views(session, shown, now)
-        budgets = timeline.commands(session, timeline.ACTIONS[timeline.BUDGETS], self.device)
+        budgets = command_events(session, EVENT_ACTIONS[BUDGETS], self.device)
         self.budgets = [charts.Mark(each.at, each.text) for each in budgets if each.at >= self.history.since]
 
 
@@ -195,7 +199,7 @@ def _starts(history: HistoryView, zone: tzinfo) -> Sequence[float]:
     step_s = LENGTHS_S[history.step]
     count = ceil((history.until - history.since) / step_s)
     middles = (history.since + (number + 0.5) * step_s for number in range(count))  # a day may have 23 hours
-    return [begin(history.step, middle, zone) for middle in middles]
+    return [step_start(history.step, middle, zone) for middle in middles]
 
 
 def _by_use(points: Sequence[HistoryPoint]) -> Mapping[str, Mapping[float, float]]:

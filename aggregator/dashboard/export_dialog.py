@@ -6,11 +6,10 @@ from functools import partial
 from typing import Final, TypeVar
 from urllib.parse import quote
 
-from bitfleet.aggregator.api import export_plan
-from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer
 from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.export_plan import ExportPlan, ExportState
+from bitfleet.aggregator.api.queries.export import ExportPlan, ExportState, export_plan
+from bitfleet.aggregator.api.views.changes import ChangeAnswer
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.dashboard import words
 from bitfleet.aggregator.dashboard.forms import Field, Question, Values, offer
@@ -92,7 +91,7 @@ def _number(text: str, parse: Callable[[str], Number], expected: str) -> Number 
 
 def _plan(api: ApiContext, order: Order) -> ExportPlan:
     with api.context.store.reading() as session:
-        return export_plan.plan(session, api.context.job, order, api.context)
+        return export_plan(session, api.context.job, order, api.context)
 
 
 def _preview(api: ApiContext, values: Values) -> ChangeAnswer:
@@ -113,7 +112,7 @@ def _begin(context: PageContext, api: ApiContext, values: Values) -> tuple[Order
 
 def _watch(job: JobContext, session: JobSession, begun: tuple[Order, int]) -> View:
     order, after = begun
-    plan = export_plan.plan(session, job.job, order, job, after)
+    plan = export_plan(session, job.job, order, job, after)
     if plan.version is None:
         return View(plan, {})
     return View(plan, evaluation.card_facts(session, session.get_one(Model, plan.version), plan.rung, job))

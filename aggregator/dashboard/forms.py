@@ -21,8 +21,8 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from bitfleet.aggregator.api import problems
 from bitfleet.aggregator.api.app import BUNDLE_FILES
-from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer
 from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.views.changes import ChangeAnswer
 from bitfleet.aggregator.dashboard.live import PageContext, RightsChanged
 from bitfleet.aggregator.dashboard.parts import Draw, box, button, empty, say
 from bitfleet.aggregator.dashboard.sessions import Sessions

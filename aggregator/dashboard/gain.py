@@ -1,6 +1,6 @@
 """The card on what a device, or the whole fleet, gains from learning together."""
 
-from bitfleet.aggregator.api.gains import GainView
+from bitfleet.aggregator.api.views.models import GainView
 from bitfleet.aggregator.dashboard.parts import card, say
 
 

@@ -18,7 +18,7 @@ from bitfleet.aggregator.api import problems
 from bitfleet.aggregator.api.auth import Bearer
 from bitfleet.aggregator.api.client import API, SIGN_IN_CODES
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.leaf_routes import METHODS
+from bitfleet.aggregator.api.routes.leaves import METHODS
 from bitfleet.aggregator.api.users import TooManyWrongTokens
 from bitfleet.aggregator.dashboard import (
     agents,

@@ -5,8 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from bitfleet.aggregator.api.ladder import LadderView, RungView
-from bitfleet.aggregator.api.words import is_unused, unused_rungs
+from bitfleet.aggregator.api.views.models import LadderView, RungView, is_unused, unused_rungs
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.dashboard import charts, words
 from bitfleet.aggregator.dashboard.parts import Column, box, card, choice, disclosure, download, link, say, small, table

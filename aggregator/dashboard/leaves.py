@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from bitfleet.aggregator.api.fleet_schemas import LeafView
-from bitfleet.aggregator.api.rounds import LeafPart
+from bitfleet.aggregator.api.views.fleet import LeafView
+from bitfleet.aggregator.api.views.rounds import LeafPart
 from bitfleet.aggregator.dashboard import words
 from bitfleet.aggregator.dashboard.parts import Column, badge, card, link, small, table, when
 

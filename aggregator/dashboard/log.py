@@ -6,11 +6,11 @@ from datetime import date, datetime, time, timedelta
 from typing import Final
 from urllib.parse import urlencode
 
-from bitfleet.aggregator.api import actions, paging
-from bitfleet.aggregator.api.actions import Only
-from bitfleet.aggregator.api.audit import AuditFilter, audit_views
 from bitfleet.aggregator.api.client import API
-from bitfleet.aggregator.api.members import AuditView
+from bitfleet.aggregator.api.queries import Page as Rows
+from bitfleet.aggregator.api.queries import Window
+from bitfleet.aggregator.api.queries.audit import AuditFilter, audit_views
+from bitfleet.aggregator.api.views.audit import ACTIONS, AuditView, Only, describe_details, describe_entry
 from bitfleet.aggregator.dashboard.forms import only_for
 from bitfleet.aggregator.dashboard.frame import Page
 from bitfleet.aggregator.dashboard.live import MOST_SHOWN, PageContext
@@ -38,10 +38,10 @@ STEP: Final = 50
 KINDS: Final = {only.value: only.name.capitalize() for only in Only}
 
 
-def read(session: JobSession, context: PageContext) -> paging.Page[AuditView]:
+def read(session: JobSession, context: PageContext) -> Rows[AuditView]:
     if not context.may("audit_log"):
-        return paging.Page([])
-    return audit_views(session, paging.Window(context.shown(STEP)), _filter(context), newest_first=True)
+        return Rows([])
+    return audit_views(session, Window(context.shown(STEP)), _filter(context), newest_first=True)
 
 
 def _filter(context: PageContext) -> AuditFilter:
@@ -60,7 +60,7 @@ def _midnight(context: PageContext, name: str, days_later: int = 0) -> float | N
     return datetime.combine(day, time(), context.zone).timestamp()
 
 
-def show(context: PageContext, view: paging.Page[AuditView]) -> None:
+def show(context: PageContext, view: Rows[AuditView]) -> None:
     wanted = {name: value for name, value in asdict(_filter(context)).items() if value}
     with heading("Log", "What people and devices did."):
         if view.rows:
@@ -83,12 +83,12 @@ def _filters(context: PageContext) -> None:
     with box("row filters"):
         filter_field("Who", "who")
         filter_field("Device", "device")
-        filter_select("Action", "action", dict(sorted(actions.ACTIONS.items(), key=lambda pair: pair[1])))
+        filter_select("Action", "action", dict(sorted(ACTIONS.items(), key=lambda pair: pair[1])))
         filter_field("First day", "since", "date")
         filter_field("Last day", "until", "date")
 
 
-def _entries(context: PageContext, view: paging.Page[AuditView]) -> None:
+def _entries(context: PageContext, view: Rows[AuditView]) -> None:
     with card(classes="flush"):
         table(view.rows, COLUMNS)
         if view.next and len(view.rows) < MOST_SHOWN:
@@ -99,7 +99,7 @@ def _entries(context: PageContext, view: paging.Page[AuditView]) -> None:
 
 def _what(row: AuditView) -> None:
     with box("named", "span"):
-        say(actions.sentence(row.model_dump()))
+        say(describe_entry(row.model_dump()))
         if row.outcome.startswith(INCOMPLETE):
             badge("refused", INCOMPLETE)
         elif row.outcome != DONE:
@@ -107,7 +107,7 @@ def _what(row: AuditView) -> None:
 
 
 def _details(row: AuditView) -> object:
-    return small("; ".join(filter(None, ["" if row.outcome == DONE else row.outcome, actions.details(row.detail)])))
+    return small("; ".join(filter(None, ["" if row.outcome == DONE else row.outcome, describe_details(row.detail)])))
 
 
 COLUMNS: Final[Sequence[Column[AuditView]]] = (

@@ -6,19 +6,11 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from bitfleet.aggregator.api import summaries
-from bitfleet.aggregator.api.ladder import ladder_view
-from bitfleet.aggregator.api.models import (
-    LISTED,
-    ClassAccuracyView,
-    EvaluationView,
-    ExportView,
-    ModelView,
-    model_view,
-    model_views,
-)
-from bitfleet.aggregator.api.paging import Window
-from bitfleet.aggregator.api.words import some_of
+from bitfleet.aggregator.api.queries import Window
+from bitfleet.aggregator.api.queries.ladder import ladder_view
+from bitfleet.aggregator.api.queries.models import LISTED, model_view, model_views, weight_bits
+from bitfleet.aggregator.api.views import some_of
+from bitfleet.aggregator.api.views.models import ClassAccuracyView, EvaluationView, ExportView, ModelView
 from bitfleet.aggregator.dashboard import dialogs, export_dialog, ladder, timeline, trainings, words
 from bitfleet.aggregator.dashboard.devices import runs
 from bitfleet.aggregator.dashboard.forms import offer
@@ -101,7 +93,7 @@ def _accuracies(session: JobSession, newest: int) -> Mapping[str, list[tuple[flo
     found = dict[str, list[tuple[float, float]]]()
     for precision, made_at, accuracy in session.execute(rated):
         found.setdefault(precision, []).append((made_at, accuracy or 0.0))
-    return {name: found[name] for name in sorted(found, key=summaries.weight_bits, reverse=True)}
+    return {name: found[name] for name in sorted(found, key=weight_bits, reverse=True)}
 
 
 def show(context: PageContext, view: View) -> None:
@@ -194,7 +186,7 @@ def _files(context: PageContext, view: View, model: ModelView) -> None:
             _offer_restore(context, view, model)
         if model.coverage:
             say(_made_from(model), "inset soft small", "p")
-        files = sorted(model.exports, key=lambda export: summaries.weight_bits(export.precision), reverse=True)
+        files = sorted(model.exports, key=lambda export: weight_bits(export.precision), reverse=True)
         table(files, columns)
 
 

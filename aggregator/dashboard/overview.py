@@ -6,15 +6,16 @@ from typing import Any, Final
 
 from sqlalchemy import select
 
-from bitfleet.aggregator.api import gains, queries, summaries
-from bitfleet.aggregator.api.fleet_schemas import PrivacyView
-from bitfleet.aggregator.api.ladder import ladder_view
-from bitfleet.aggregator.api.models import evaluation_view
-from bitfleet.aggregator.api.paging import Window
-from bitfleet.aggregator.api.progress import read as read_progress
-from bitfleet.aggregator.api.rounds import RoundView, round_views
-from bitfleet.aggregator.api.running import RunningModel, running_models
-from bitfleet.aggregator.api.words import model_title, some_of
+from bitfleet.aggregator.api.queries import Window
+from bitfleet.aggregator.api.queries.devices import device_counts, group_names
+from bitfleet.aggregator.api.queries.fleet import how_to_rate, leaf_devices, leaf_views, privacy_view
+from bitfleet.aggregator.api.queries.ladder import ladder_view, progress_view
+from bitfleet.aggregator.api.queries.models import evaluation_view, fleet_gain, newest_version, running_models
+from bitfleet.aggregator.api.queries.rounds import round_views
+from bitfleet.aggregator.api.views import some_of
+from bitfleet.aggregator.api.views.fleet import PrivacyView
+from bitfleet.aggregator.api.views.models import RunningModel, model_title
+from bitfleet.aggregator.api.views.rounds import RoundView
 from bitfleet.aggregator.dashboard import attention, dialogs, ladder, progress, rounds
 from bitfleet.aggregator.dashboard.devices import offer_devices
 from bitfleet.aggregator.dashboard.forms import offer
@@ -62,20 +63,20 @@ class View:
         self.awaited = _awaited(session, latest[0].number) if latest and latest[0].state in ACCEPTING else ()
         self.attention = attention.View(session, context)
         self.activity = activity(session, job)
-        self.version = queries.newest_version(session)
+        self.version = newest_version(session)
         self.running = deployed.in_fleet(session, job)
         self.models = running_models(session, job, self.running)
         self.evaluation = evaluation_view(evaluation.newest(session, job))
-        self.gain = gains.of_fleet(session, job)
+        self.gain = fleet_gain(session, job)
         self.ladder = ladder_view(session, job.job, context=job)
-        self.progress = read_progress(session, job) if self.ladder.rungs else None
-        self.how_to_rate = summaries.how_to_rate(job)
-        self.privacy = summaries.privacy(session, job.job)
-        self.groups = summaries.groups(session)
-        self.leaves = queries.leaf_views(fleet)
-        at_leaves = summaries.leaf_devices(fleet, job.name)
+        self.progress = progress_view(session, job) if self.ladder.rungs else None
+        self.how_to_rate = how_to_rate(job)
+        self.privacy = privacy_view(session, job.job)
+        self.groups = group_names(session)
+        self.leaves = leaf_views(fleet)
+        at_leaves = leaf_devices(fleet, job.name)
         at_leaves[""] = at_leaves.total() - at_leaves["revoked"]
-        self.devices = Counter(summaries.device_counts(session)) + at_leaves
+        self.devices = Counter(device_counts(session)) + at_leaves
         counts = {"online": self.devices["online"], "devices": self.devices[""]}
         in_headline = None if self.progress else self.running
         self.headline = headline(self.attention.problems, in_headline, **counts, well_since=fleet.well_since)

@@ -8,8 +8,7 @@ from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlencode
 
 from bitfleet.aggregator.api.client import API
-from bitfleet.aggregator.api.columns import LONG, Columns, Time, cell_of
-from bitfleet.aggregator.api.words import Json
+from bitfleet.aggregator.api.views import LONG, Columns, Json, Time, cell_of
 from bitfleet.aggregator.dashboard.virtual_dom import Node
 from bitfleet.protocol.text import printable
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from sqlalchemy import select
 
-from bitfleet.aggregator.api.words import PAUSED_FOR_ENERGY
+from bitfleet.aggregator.api.views.devices import PAUSED_FOR_ENERGY
 from bitfleet.aggregator.dashboard.parts import badge, box, link, say, when
 from bitfleet.aggregator.devices.liveness import back_at
 from bitfleet.aggregator.planner.records import DeviceReport

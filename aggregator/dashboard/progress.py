@@ -2,9 +2,8 @@
 
 from dataclasses import asdict
 
-from bitfleet.aggregator.api.ladder import LadderView
-from bitfleet.aggregator.api.progress import Progress
-from bitfleet.aggregator.api.words import outlook
+from bitfleet.aggregator.api.views.fleet import Progress, outlook
+from bitfleet.aggregator.api.views.models import LadderView
 from bitfleet.aggregator.dashboard.parts import bar, card, disclosure, say
 from bitfleet.aggregator.planner.waits import Why
 

@@ -5,9 +5,11 @@ from functools import partial
 from math import ceil, fsum
 from typing import Final
 
-from bitfleet.aggregator.api.round_words import round_kind
-from bitfleet.aggregator.api.rounds import EnergyTotal, RoundDetail, TaskView, energy_totals, round_detail
-from bitfleet.aggregator.api.rung_spelling import rung_namer_at
+from bitfleet.aggregator.api.queries import rung_namer_at
+from bitfleet.aggregator.api.queries.energy import energy_totals
+from bitfleet.aggregator.api.queries.rounds import round_detail
+from bitfleet.aggregator.api.views.energy import PURPOSES, EnergyTotal
+from bitfleet.aggregator.api.views.rounds import RoundDetail, TaskView, round_kind
 from bitfleet.aggregator.dashboard import dialogs, trainings, words
 from bitfleet.aggregator.dashboard.devices import runs
 from bitfleet.aggregator.dashboard.forms import offer
@@ -126,7 +128,7 @@ def _uplink(sent: int, fp32: int) -> str:
 
 def _energy(totals: Sequence[EnergyTotal]) -> Iterator[str]:
     """Format the energy for each purpose, prefixed with `~` if part of it is estimated."""
-    for purpose, name in words.PURPOSES.items():
+    for purpose, name in PURPOSES.items():
         mine = [total for total in totals if total.purpose == purpose]
         if mine:
             about = "~" if any(total.source != EnergySource.MEASURED for total in mine) else ""

@@ -5,10 +5,9 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from bitfleet.aggregator.api import queries
-from bitfleet.aggregator.api.paging import Window
-from bitfleet.aggregator.api.round_words import ROUTINE_ENDINGS, round_kind, round_state
-from bitfleet.aggregator.api.rounds import RoundView, round_views
+from bitfleet.aggregator.api.queries import Window
+from bitfleet.aggregator.api.queries.rounds import is_paused, round_views
+from bitfleet.aggregator.api.views.rounds import ROUTINE_ENDINGS, RoundView, round_kind, round_state
 from bitfleet.aggregator.dashboard import dialogs, words
 from bitfleet.aggregator.dashboard.forms import offer
 from bitfleet.aggregator.dashboard.frame import Page
@@ -42,7 +41,7 @@ class View:
         window = Window(context.shown(STEP))
         self.rows = round_views(session, window, newest_first=True, job=context.api.context.job).rows
         self.whole = session.scalar(select(func.count()).select_from(Round)) or 0
-        self.paused = queries.is_paused(session)
+        self.paused = is_paused(session)
 
 
 def show(context: PageContext, view: View) -> None:

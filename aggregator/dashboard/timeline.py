@@ -4,13 +4,7 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Final
 
-from bitfleet.aggregator.api.timeline import (
-    ACTIONS,
-    Event,
-    accuracy_by_rung,
-    events,
-    revision,
-)
+from bitfleet.aggregator.api.queries.audit import EVENT_ACTIONS, Event, accuracy_by_rung, events_revision, job_events
 from bitfleet.aggregator.dashboard import charts, words
 from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.parts import Column, box, card, choice, table, tabs, when
@@ -29,8 +23,8 @@ class View:
         job = context.api.context
         last = newest_round(session)
         newest = evaluation.of_rungs(session, job)
-        key = revision(session), last and (last.number, last.closed_at), newest
-        self.events, charted = context.cached(key, lambda: (events(session), accuracy_by_rung(session, job)))
+        key = events_revision(session), last and (last.number, last.closed_at), newest
+        self.events, charted = context.cached(key, lambda: (job_events(session), accuracy_by_rung(session, job)))
         self.by_rung, self.applies_to = charted
 
 
@@ -48,7 +42,7 @@ def show(context: PageContext, view: View, held_out: Mapping[str, charts.Points]
     if not found:
         return
     with card("What changed?", classes="flush"):
-        kinds = {name: name.capitalize() for name in ACTIONS if any(event.kind == name for event in found)}
+        kinds = {name: name.capitalize() for name in EVENT_ACTIONS if any(event.kind == name for event in found)}
         with box("inset"):
             tabs("Kinds of changes", {"": "All", **kinds}, context.query, "changes")
         shown = chosen if context.query.get("older") else chosen[:LATEST]

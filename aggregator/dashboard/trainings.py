@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from bitfleet.aggregator.api.round_words import training_costs, training_results, training_state, training_title
+from bitfleet.aggregator.api.views.rounds import training_costs, training_results, training_state, training_title
 from bitfleet.aggregator.dashboard import charts
 from bitfleet.aggregator.dashboard.parts import badge, box, card, disclosure, facts, tabs, when
 from bitfleet.aggregator.model_states import TrainingState, TrainingView

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from bitfleet.aggregator.api.columns import USERS
-from bitfleet.aggregator.api.members import UserView, user_views
+from bitfleet.aggregator.api.queries.members import user_views
+from bitfleet.aggregator.api.views.members import USERS, UserView
 from bitfleet.aggregator.dashboard import dialogs
 from bitfleet.aggregator.dashboard.forms import offer, only_for
 from bitfleet.aggregator.dashboard.frame import Page

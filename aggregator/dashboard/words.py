@@ -2,12 +2,11 @@
 
 from typing import Final
 
-from bitfleet.aggregator.api.words import PURPOSES
 from bitfleet.aggregator.dashboard.parts import NOTHING
 from bitfleet.common.number_formats import energy_text, figure, size
 from bitfleet.protocol.model.rungs import Resized, parse_rung
 
-__all__ = ["NOTHING", "PURPOSES", "figure", "joules", "percent", "ratio", "seconds", "size"]
+__all__ = ["NOTHING", "figure", "joules", "percent", "ratio", "seconds", "size"]
 
 MJ: Final = 1e-3
 

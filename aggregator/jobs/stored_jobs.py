@@ -35,7 +35,7 @@ class StoredJob:
         version, digest: identify the newest model.
         defaults: the job's initial defaults (`jobs.defaults`); empty until an older schema is upgraded.
         last_settings: those of the last start, as text.
-        groups: those of a job that an operator has added (`aggregator.api.added_jobs`); otherwise empty.
+        groups: those of a job that an operator has added (`aggregator.api.control.added_jobs`); otherwise empty.
         move: the network that it is moving to, if any.
     """
 

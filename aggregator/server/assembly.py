@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy import func, select
 
 from bitfleet.aggregator import devices, health
-from bitfleet.aggregator.api import summaries
+from bitfleet.aggregator.api.queries.fleet import summary_view
 from bitfleet.aggregator.config import Config, ConfigError, SecondaryJob
 from bitfleet.aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
 from bitfleet.aggregator.health.maintenance import conversion
@@ -72,7 +72,7 @@ def _job_report(context: JobContext) -> LeafJob:
             ready,
             in_use,
             named,
-            summaries.summary(session).model_dump(),
+            summary_view(session).model_dump(),
             evaluation.reports(session),
             stalled=closing.is_stalled(session, context, ready + for_ladder),
             ladder=ladder,

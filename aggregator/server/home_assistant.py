@@ -24,9 +24,8 @@ from typing import Any, Final, Self
 from sqlalchemy import func, select
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import queries
-from bitfleet.aggregator.api.history import whole_history
-from bitfleet.aggregator.api.words import USES
+from bitfleet.aggregator.api.queries.energy import spent_in_a_day_mj, whole_history
+from bitfleet.aggregator.api.views.energy import USES
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.health import Problem, Severity
 from bitfleet.aggregator.models import deployed, evaluation
@@ -336,7 +335,7 @@ def state_of(session: JobSession, device: Device, now: float) -> dict[str, Any]:
         "model_version": version or None,
         "accuracy": None if accuracy is None else round(100 * accuracy, 2),
         "energy": round(MJ * spent_mj, 3),
-        "energy_day": round(MJ * queries.spent_in_a_day_mj(session, device.id, now), 3),
+        "energy_day": round(MJ * spent_in_a_day_mj(session, device.id, now), 3),
         **_account_state(session, device, now),
     }
 

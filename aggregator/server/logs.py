@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from pythonjsonlogger.json import JsonFormatter
 
-from bitfleet.aggregator.api.round_words import round_state
+from bitfleet.aggregator.api.views.rounds import round_state
 from bitfleet.aggregator.storage.feed import Change
 from bitfleet.aggregator.storage.tables import FINISHED, MAIN
 from bitfleet.common.text import OneLine

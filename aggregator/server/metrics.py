@@ -19,11 +19,12 @@ from prometheus_client.registry import Collector
 from sqlalchemy import case, func, select
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import queries
-from bitfleet.aggregator.api.history import whole_history
-from bitfleet.aggregator.api.models import model_view
-from bitfleet.aggregator.api.rounds import energy_totals, update_bytes, update_counts
-from bitfleet.aggregator.api.words import USES
+from bitfleet.aggregator.api.queries.devices import air_bytes
+from bitfleet.aggregator.api.queries.energy import energy_totals, whole_history
+from bitfleet.aggregator.api.queries.fleet import leaf_views
+from bitfleet.aggregator.api.queries.models import model_view, newest_version
+from bitfleet.aggregator.api.queries.rounds import is_paused, update_bytes, update_counts
+from bitfleet.aggregator.api.views.energy import USES
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import in_portions, liveness
 from bitfleet.aggregator.models import deployed, evaluation, versions
@@ -125,7 +126,7 @@ def _from_store(session: JobSession, now: float) -> Iterator[Metric]:
     precision = func.coalesce(func.nullif(Device.precision, ""), "undecided").label("chosen")
     devices = session.execute(select(state, precision, func.count()).group_by("standing", "chosen"))
     yield _series(Gauge, "bitfleet_devices", "Devices by state and chosen precision", ["state", "precision"], devices)
-    air = zip(("up", "down"), queries.air_bytes(session), strict=True)
+    air = zip(("up", "down"), air_bytes(session), strict=True)
     yield _series(Gauge, "bitfleet_device_bytes", "Bytes sent and received, as devices report", ["direction"], air)
 
     joules = ((total.purpose, total.source, MJ * total.energy_mj) for total in energy_totals(session))
@@ -180,7 +181,7 @@ def _problems(session: JobSession, fleet: FleetContext) -> Iterator[Metric]:
 
 
 def _leaves(fleet: FleetContext) -> Iterator[Metric]:
-    leaves = queries.leaf_views(fleet)
+    leaves = leaf_views(fleet)
     there = ((leaf.name, leaf.is_there) for leaf in leaves)
     yield _series(Gauge, "bitfleet_leaf_up", "1 while a leaf aggregator reports to this root", ["leaf"], there)
     counts = [(leaf.name, "online", leaf.online) for leaf in leaves]
@@ -203,9 +204,9 @@ def _jobs(contexts: Mapping[str, JobContext]) -> Iterator[Metric]:
     for name, context in contexts.items():
         with context.store.reading() as session:
             newest = newest_round(session)
-            made = queries.newest_version(session)
+            made = newest_version(session)
             model = model_view(session, context, versions.exported(session) or made)
-            paused.add_metric([name], queries.is_paused(session))
+            paused.add_metric([name], is_paused(session))
             evaluated = evaluation.newest(session, context)
             mean = deployed.mean_accuracy(deployed.in_fleet(session, context))
             of_rungs = evaluation.of_rungs(session, context)

@@ -23,9 +23,9 @@ from fastapi import FastAPI
 from numpy.lib.npyio import NpzFile
 
 from bitfleet.aggregator import ports
-from bitfleet.aggregator.api import large_changes
 from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.control import bulk
 from bitfleet.aggregator.config import FLEET, SYSTEM, Config, ConfigError
 from bitfleet.aggregator.context import FleetContext, HoldOut, ignore
 from bitfleet.aggregator.devices import liveness
@@ -230,7 +230,7 @@ def open_service(  # noqa: PLR0915
             cards=Cards(card_maker, config.advertise_http) if card_maker else None,
         )
         on_connected = home.everything if home else ignore
-        coordinator = Coordinator(fleet, link, commands, on_connected, resume=partial(large_changes.resume, api))
+        coordinator = Coordinator(fleet, link, commands, on_connected, resume=partial(bulk.resume, api))
         fleet.wake = coordinator.wake
         if home:
             watch_changes(store, home.tell)

@@ -134,7 +134,7 @@ class _StartTraining:
 
 @dataclass(frozen=True, slots=True)
 class PendingChange:
-    """A change to many devices (`aggregator.api.large_changes`), and the devices that it has yet to reach.
+    """A change to many devices (`aggregator.api.control.bulk`), and the devices that it has yet to reach.
 
     Attributes:
         audit_id: its entry in the audit log; 0 if that is unknown.

@@ -10,7 +10,7 @@ from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_co
 from support.fleets.fleet import JOB, Fleet, Opener
 
 from bitfleet.aggregator import rounds
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, InJob, Model, Outgoing, Pause, Round, RoundState, Task
 from bitfleet.protocol.wire.messages import ModelOffer, Offer

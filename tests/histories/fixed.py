@@ -13,7 +13,7 @@ from support.fleets.mask_helpers import answer_all, with_helpers
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 from support.inputs.strategies import random_tensors
 
-from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.jobs.checked import Private
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.edge.agent.tasks import vote

@@ -16,9 +16,11 @@ from histories.returning import Returns
 from histories.violation import Code, Violation
 from sqlalchemy import select
 
-from bitfleet.aggregator.api import device_changes, queries
-from bitfleet.aggregator.api.bulk_schemas import SetBudget
-from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.devices import device_detail
+from bitfleet.aggregator.api.queries.ladder import ladder_view
+from bitfleet.aggregator.api.queries.models import classes_view
+from bitfleet.aggregator.api.views.changes import SetBudget
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums
@@ -166,7 +168,7 @@ class Judge:
     def _is_distrusted(self, device: Device) -> bool:
         fleet = self._world.aggregators[device.home].fleet
         with fleet.store.reading() as session:
-            return bool(queries.device_detail(session, fleet, device.name).left_out)
+            return bool(device_detail(session, fleet, device.name).left_out)
 
     def distrusts_any(self) -> bool:
         return any(map(self._is_distrusted, self._world.members))
@@ -245,7 +247,7 @@ class Judge:
     def listed_names(self, job: str) -> set[str]:
         context = self._world.root.fleet.jobs[job]
         with context.store.reading() as session:
-            return set(queries.classes_view(session, context).names)
+            return set(classes_view(session, context).names)
 
     def _limit_gaps(self, device: Device) -> Iterator[Violation]:
         if device.model and device.limit_j is not None and ENERGY_MJ[device.model.rung] > device.limit_j:

@@ -18,8 +18,9 @@ from histories.world import World
 from sqlalchemy import select
 
 from bitfleet.aggregator import rounds
-from bitfleet.aggregator.api import added_jobs, device_changes, export_plan, fleet_commands, models
-from bitfleet.aggregator.api.export_plan import ExportState
+from bitfleet.aggregator.api.control import added_jobs, device_changes, fleet_commands
+from bitfleet.aggregator.api.control.fleet_commands import accept_labels
+from bitfleet.aggregator.api.queries.export import ExportState, export_plan
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.merge.global_model import GlobalModel
@@ -424,7 +425,7 @@ def reset(world: World, job: str) -> None:
 def _accept(world: World, job: str, sender: str) -> None:
     """The labels of a leaf's device are accepted at the leaf."""
     fleet = _home(world, sender) if sender in world.devices else world.root.fleet
-    models.accept_labels(fleet.jobs[job], sender)
+    accept_labels(fleet.jobs[job], sender)
     world.counts["labels accepted"] += 1
 
 
@@ -456,7 +457,7 @@ def export(world: World, rung: str) -> None:
         world.let_leaves_report()
         context = _job(world, MAIN)
         with context.store.reading() as session:
-            plan = export_plan.plan(session, context.job, Order(rung), context)
+            plan = export_plan(session, context.job, Order(rung), context)
         if plan.state is ExportState.READY and not plan.warnings:
             currency.check_version(world, context, plan.version, rung)
         if plan.state in {ExportState.READY, ExportState.BLOCKED}:

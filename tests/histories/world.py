@@ -17,7 +17,7 @@ from histories.model_files import ModelFile, Provenance, facts_of
 from histories.pictures import Picture
 from histories.violation import Code, Violation
 
-from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import CHECK_EVERY_S, Problem
 from bitfleet.aggregator.storage.blobs import BlobError

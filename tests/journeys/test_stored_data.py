@@ -41,7 +41,7 @@ from support.servers.mqtt_client import eventually
 from typer.testing import CliRunner
 
 import bitfleet
-from bitfleet.aggregator.api.accounts import account_views
+from bitfleet.aggregator.api.queries.energy import account_views
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.stored_jobs import stored_jobs

@@ -25,10 +25,10 @@ from support.fleets.fleet import JOB, TOPICS, Fleet, ScriptedDevice
 from support.inputs.foreign import TEXTS, is_harmless, is_shown, own_colours_removed
 from typer.testing import CliRunner
 
-from bitfleet.aggregator.api import device_schemas, members, models
 from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.api.client import Client
 from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.views import changes, members, models
 from bitfleet.aggregator.dashboard.install import PAGES
 from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.sessions import Sessions
@@ -62,7 +62,7 @@ LABELS = {"GroupRequest.group", "NameRequest.name", "TokenRequest.group"} | {
 """Names that are rejected if they contain unprintable characters (`members.labels`, `class_names`)."""
 TYPED = {
     f"{name}.{key}": 200
-    for name, model in (vars(device_schemas) | vars(models) | vars(members)).items()
+    for name, model in (vars(changes) | vars(models) | vars(members)).items()
     if isinstance(model, type) and issubclass(model, BaseModel) and name.endswith("Request") and name != "JoinRequest"
     for key, item in model.model_fields.items()
     if item.annotation is str and not any(getattr(each, "pattern", None) for each in item.metadata)

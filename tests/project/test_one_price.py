@@ -10,7 +10,7 @@ from PIL import Image
 from support.inputs.measure_support import document as measured_document
 from support.inputs.measure_support import measured
 
-from bitfleet.aggregator.api.timing_routes import listing_for
+from bitfleet.aggregator.api.routes.files import listing_for
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models.export_order import Order

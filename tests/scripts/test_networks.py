@@ -11,7 +11,7 @@ from support.inputs.photographs import photographs
 
 import bitfleet
 from bitfleet.aggregator import config, health
-from bitfleet.aggregator.api import added_jobs
+from bitfleet.aggregator.api.control import added_jobs
 from bitfleet.aggregator.commands.export_rung import stored_job
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.models import evaluation, versions

@@ -4,6 +4,7 @@ from contextlib import suppress
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.models.scores import DeviceScore, Scores
 from bitfleet.aggregator.planner.judging import Comparison, MissingData
@@ -11,7 +12,6 @@ from bitfleet.aggregator.planner.runs import Run
 from bitfleet.aggregator.planner.snapshot import RungState, Version
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import budgeted, fine_tuning, stages, wanted_sums
-from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage import stored_devices, stored_models, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from bitfleet.aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
+from bitfleet.aggregator.api.views.rounds import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.model_states import TrainingState, TrainingView
 from bitfleet.aggregator.models import evaluation as held_back

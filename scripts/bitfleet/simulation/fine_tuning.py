@@ -9,7 +9,7 @@ from typing import Any, Final
 from sqlalchemy import select
 
 from bitfleet.aggregator import config
-from bitfleet.aggregator.api.round_figures import result_of
+from bitfleet.aggregator.api.queries.rounds import result_of
 from bitfleet.aggregator.api.round_results import RoundResult
 from bitfleet.aggregator.context import ignore
 from bitfleet.aggregator.errors import AggregatorError

@@ -6,7 +6,7 @@ import pytest
 from support.inputs.foreign_networks import write_network
 
 from bitfleet.aggregator import config
-from bitfleet.aggregator.api import added_jobs, fleet_commands
+from bitfleet.aggregator.api.control import added_jobs, fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.shared_job import NEVER_INHERITED, OF_THE_SITE, inherit

@@ -16,8 +16,9 @@ from sqlalchemy import select
 from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from bitfleet.aggregator.api import device_changes, users
-from bitfleet.aggregator.api.bulk_schemas import SetBudget
+from bitfleet.aggregator.api import users
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.views.changes import SetBudget
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.storage.tables import Applicant, Audit, Device, Export, Outgoing
 

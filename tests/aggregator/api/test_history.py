@@ -13,7 +13,8 @@ from support.fleets.fleet import JOB, TOPICS, Fleet, Opener
 from support.inputs.schema_4 import downgrade
 from support.inputs.strategies import SMALL
 
-from bitfleet.aggregator.api.history import HistoryView, Step, history_view
+from bitfleet.aggregator.api.queries.energy import history_view
+from bitfleet.aggregator.api.views.energy import HistoryView, Step
 from bitfleet.aggregator.scheduler import energy_ledger
 from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.history import DAY_S, HOUR_S

@@ -12,8 +12,8 @@ from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.solved_fleet import problems, ready
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.api import large_changes, summaries
 from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.control import bulk
 from bitfleet.aggregator.errors import Busy, CommandRefused
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.roles import Actor, Role
@@ -106,7 +106,7 @@ def test_an_interrupted_change_is_completed(open_fleet: Opener, monkeypatch, req
     with client_of(restarted) as http:
         other = http.put("/api/v1/devices/e/budget", json={"joules_per_day": 30}, headers=ADMIN)
         is_problem(other, 409, "an earlier change has yet to reach 3 devices")
-    assert [large_changes.resume(restarted) for _ in range(3)] == [True, True, False]
+    assert [bulk.resume(restarted) for _ in range(3)] == [True, True, False]
     assert (budgets(ladder), outcome(ladder, "set_budget")) == ([60] * 5, "done")
 
 
@@ -129,7 +129,7 @@ def test_a_change_that_is_rejected_half_way_is_a_problem_until_it_is_repeated(la
         ladder.fleet.upgrade()
         restarted = api_context_of(ladder.fleet)
     ladder.fleet.devices["c"].say_birth(precisions=("W8A8",))
-    assert not large_changes.resume(restarted)
+    assert not bulk.resume(restarted)
     assert outcome(ladder, "set_rung").startswith("incomplete for 3 devices: c cannot run")
     assert problems(ladder.fleet)[INCOMPLETE].summary.startswith("A change of the rung has not reached 3 devices: c")
     with client_of(restarted) as http:
@@ -143,11 +143,11 @@ def test_a_change_that_is_rejected_half_way_is_a_problem_until_it_is_repeated(la
 def test_a_change_that_keeps_failing_is_reported_and_then_given_up(ladder: Ladder, monkeypatch) -> None:
     restarted = interrupted(ladder, LOWER)
     monkeypatch.setattr(energy_ledger, "renew_usage", Mock(side_effect=ZeroDivisionError))
-    for _ in range(large_changes.MOST_FAILURES):
+    for _ in range(bulk.MOST_FAILURES):
         with pytest.raises(ZeroDivisionError):
-            large_changes.resume(restarted)
+            bulk.resume(restarted)
         assert "ZeroDivisionError" in problems(ladder.fleet)[INCOMPLETE].summary
-    assert not large_changes.resume(restarted)
+    assert not bulk.resume(restarted)
     with client_of(restarted) as http:
         assert "It has not reached 3 devices: c, d, e" in run_command(http, "cancel-change")
         is_problem(http.post("/api/v1/bulk/cancel", headers=ADMIN), 409, "nothing to cancel")
@@ -160,7 +160,7 @@ def test_a_running_change_that_is_cancelled_says_so(ladder: Ladder) -> None:
 
     def submit(run, patience_s=0.0):
         if next(commands) == 2:
-            large_changes.cancel(api_context_of(ladder.fleet).serving(Actor("ann", Role.OPERATOR)))
+            bulk.cancel(api_context_of(ladder.fleet).serving(Actor("ann", Role.OPERATOR)))
         return run()
 
     with client_of(api_context_of(ladder.fleet, submit=submit)) as http:
@@ -172,12 +172,12 @@ def test_a_running_change_that_is_cancelled_says_so(ladder: Ladder) -> None:
 def test_only_an_administrator_cancels_a_removal(ladder: Ladder) -> None:
     restarted = interrupted(ladder, {"devices": NAMES}, "revoke")
     with pytest.raises(CommandRefused, match="requires the admin role"):
-        large_changes.cancel(restarted.serving(Actor("ann", Role.OPERATOR)))
-    assert large_changes.cancel(restarted.serving(Actor("bob", Role.ADMIN))) == ["c", "d", "e"]
+        bulk.cancel(restarted.serving(Actor("ann", Role.OPERATOR)))
+    assert bulk.cancel(restarted.serving(Actor("bob", Role.ADMIN))) == ["c", "d", "e"]
 
 
 def test_a_brief_status_has_the_totals_and_the_devices_with_problems(ladder: Ladder, monkeypatch) -> None:
-    monkeypatch.setattr(summaries, "PORTION", 2)
+    monkeypatch.setattr("bitfleet.aggregator.api.queries.fleet.PORTION", 2)
     ladder.budget("d", 1)
     ladder.rest()
     with client_of(api_context_of(ladder.fleet)) as http:

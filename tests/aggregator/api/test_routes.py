@@ -16,7 +16,7 @@ from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.api.app import MAX_BODY_BYTES
-from bitfleet.aggregator.api.blob_routes import MAX_PIECE_BYTES, BlobResponse
+from bitfleet.aggregator.api.routes.files import MAX_PIECE_BYTES, BlobResponse
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.server.service import broker_address

@@ -1,4 +1,4 @@
-from bitfleet.aggregator.api.blob_routes import MAX_PIECE_BYTES, MIN_PIECE_BYTES, piece_bytes
+from bitfleet.aggregator.api.routes.files import MAX_PIECE_BYTES, MIN_PIECE_BYTES, piece_bytes
 
 
 def test_pieces_are_large_for_a_few_devices_and_small_for_a_thousand() -> None:

@@ -7,7 +7,8 @@ from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
-from bitfleet.aggregator.api import device_changes, fleet_commands, timeline
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
+from bitfleet.aggregator.api.queries.audit import accuracy_by_rung, job_events
 from bitfleet.aggregator.dashboard.device import pace_of
 from bitfleet.aggregator.roles import LOCAL
 from bitfleet.aggregator.storage.tables import Model
@@ -16,7 +17,7 @@ from bitfleet.protocol.wire.messages import Answers, Status
 
 def changes(fleet: Fleet, job: str) -> list[str]:
     with fleet.shared.store.of(job).reading() as session:
-        return [event.text for event in timeline.events(session)]
+        return [event.text for event in job_events(session)]
 
 
 @pytest.mark.smoke
@@ -54,7 +55,7 @@ def test_a_solved_fleet_charts_what_its_devices_report(open_fleet: Opener) -> No
         judges = bytes.fromhex(fleet.rows(Model)[-1].held_out)
         first.say_birth(rated=judges, answers=(Answers(0, 0, right), Answers(1, 0, 10 - right)))
     with fleet.context.store.reading() as session:
-        series, _ = timeline.accuracy_by_rung(session, fleet.context)
+        series, _ = accuracy_by_rung(session, fleet.context)
     assert [accuracy for _, accuracy in series["W8A8@8"]] == [0.8, 0.9]
 
 

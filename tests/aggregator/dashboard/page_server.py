@@ -22,8 +22,8 @@ from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.solved_fleet import ready
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.api.app import build_app, serve_http
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.roles import LOCAL
 from bitfleet.aggregator.storage import audit, history
 from bitfleet.aggregator.storage.feed import Feed, watch_changes

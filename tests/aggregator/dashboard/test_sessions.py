@@ -13,7 +13,9 @@ from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
 from bitfleet.aggregator import roles
-from bitfleet.aggregator.api import fleet_commands, queries, users
+from bitfleet.aggregator.api import users
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.rounds import is_paused
 from bitfleet.aggregator.dashboard import devices, dialogs, sessions
 from bitfleet.aggregator.dashboard.forms import Question
 from bitfleet.aggregator.dashboard.live import PageContext, RightsChanged
@@ -69,7 +71,7 @@ def test_an_open_page_uses_the_current_rights(fleet: Fleet, change: Callable[[Pa
     with pytest.raises(RightsChanged):
         context.reading(devices.PAGE.read)
     with fleet.context.store.reading() as session:
-        assert queries.is_paused(session)
+        assert is_paused(session)
 
 
 def test_a_session_ends_on_an_open_page_too(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:

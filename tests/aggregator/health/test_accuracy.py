@@ -11,9 +11,10 @@ from sqlalchemy import update
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.rated_fleet import LABELS, PICTURES, after_one_round, install, play, upload
 
-from bitfleet.aggregator.api import fleet_commands, summaries
-from bitfleet.aggregator.api.fleet_schemas import StatusView
-from bitfleet.aggregator.api.models import accept_fall, open_incident, undo_fall
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.control.fleet_commands import accept_fall, open_incident, undo_fall
+from bitfleet.aggregator.api.queries.fleet import status_view
+from bitfleet.aggregator.api.views.fleet import StatusView
 from bitfleet.aggregator.commands.fleet import status_table
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.errors import CommandRefused
@@ -35,7 +36,7 @@ def started(open_fleet: Opener, tmp_path: Path) -> Started:
 
 def status(fleet: Fleet) -> StatusView:
     with fleet.context.store.reading() as session:
-        return summaries.status(session, fleet.context, "")
+        return status_view(session, fleet.context, "")
 
 
 def printed(fleet: Fleet, *, every: bool = False) -> list[str]:

@@ -5,7 +5,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.health.differences import GRACE_S
 from bitfleet.aggregator.planner import next_work

@@ -9,7 +9,9 @@ from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import fleet_commands, queries, summaries
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.devices import live_views
+from bitfleet.aggregator.api.queries.fleet import status_view
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import Kind, Problem, Severity
 from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts, GroupFacts, JobFacts, RoundFacts
@@ -49,7 +51,7 @@ def test_a_sleeping_camera_is_healthy_until_it_is_overdue(open_fleet: Opener) ->
     fleet.clock.pass_(2 * 3600)
     assert listed(fleet) == {}
     with fleet.context.store.reading() as session:
-        assert queries.live(session, fleet.context)[0].back_at == pytest.approx(fleet.shared.clock() - 3600, abs=60)
+        assert live_views(session, fleet.context)[0].back_at == pytest.approx(fleet.shared.clock() - 3600, abs=60)
     fleet.clock.pass_(liveness.LATE_S + 60)
     assert {Kind.OFFLINE, Kind.ERROR} <= listed(fleet).keys()
     assert "power bank" in listed(fleet)[Kind.OFFLINE].summary
@@ -318,7 +320,7 @@ def test_the_status_shows_what_devices_run_and_warns_of_a_precision_that_guesses
     for device in fleet.devices.values():
         device.say_birth(model_digest=device.take(ModelOffer)[-1].digest)
     with fleet.context.store.reading() as session:
-        status = summaries.status(session, fleet.context, "")
+        status = status_view(session, fleet.context, "")
     assert status.accuracy == "Devices run version 1 with 98.6% accuracy on 2 devices, 11.7% on 1."
     assert status.headline.text == "Accuracy is only 11.7% on small at W1A8, against 98.6% at W8A8"
 

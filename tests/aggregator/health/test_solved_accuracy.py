@@ -13,8 +13,8 @@ from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 from typer.testing import CliRunner
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.api.models import accept_fall
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.control.fleet_commands import accept_fall
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.storage.tables import Export, Model

@@ -7,7 +7,7 @@ from hashlib import sha256
 import pytest
 from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 
-from bitfleet.aggregator.api import device_changes, fleet_commands
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import joining

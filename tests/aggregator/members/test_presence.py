@@ -6,7 +6,7 @@ import pytest
 from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice, collecting
 from support.fleets.solved_fleet import SOLVED, joined, ready
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.rounds import closing
 from bitfleet.aggregator.rounds.activity import activity

@@ -5,8 +5,8 @@ from support.fleets.fleet import Fleet, ScriptedDevice
 from support.inputs.bundles import small_bundle
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.api.members import agent_views, device_agent_views
-from bitfleet.aggregator.api.paging import ALL
+from bitfleet.aggregator.api.queries import ALL
+from bitfleet.aggregator.api.queries.members import agent_views, device_agent_views
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.members.rollout_plan import Plan

@@ -12,7 +12,8 @@ from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
-from bitfleet.aggregator.api import fleet_commands, gains
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.models import device_gain, fleet_gain
 from bitfleet.aggregator.models import evaluation, ratings
 from bitfleet.aggregator.models.classes import change_class, settle
 from bitfleet.aggregator.models.evaluation import Evaluation
@@ -299,7 +300,7 @@ def test_a_gain_says_what_is_not_known(fleet: Fleet, right: dict[str, int], verd
     reports_gain(fleet.devices["first"], right, held_back="")
     device = fleet.device("first")
     with fleet.context.store.reading() as session:
-        found = gains.of_device(session, fleet.context, device)
+        found = device_gain(session, fleet.context, device)
     assert found is not None
     assert found.verdict == verdict
     assert note in " ".join(found.notes)
@@ -309,7 +310,7 @@ def test_a_masked_fleet_shows_only_the_classes(fleet: Fleet) -> None:
     masked = replace(fleet.context, job=replace(SOLVED, helpers=("one", "two"), min_devices=3))
     device = fleet.device("first")
     with fleet.context.store.reading() as session:
-        found = gains.of_device(session, masked, device)
+        found = device_gain(session, masked, device)
     assert found is not None
     assert (found.verdict, found.fleet, found.classes_with_fleet) == ("masked", None, 3)
 
@@ -322,5 +323,5 @@ def test_a_root_adds_the_gains_at_its_leaves(fleet: Fleet, open_fleet: Opener) -
     fleet.shared.peers = Leaves(None, fleet.shared.blobs, {}, lambda *_: None, SERVER_KEY)
     fleet.shared.peers._known = {"north": Leaf("north", 0.0, report)}
     with fleet.context.store.reading() as session:
-        found = gains.of_fleet(session, fleet.context)
+        found = fleet_gain(session, fleet.context)
     assert (found.devices, found.alone.right, found.fleet.right) == (2, 90, 140)

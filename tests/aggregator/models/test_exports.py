@@ -9,8 +9,8 @@ import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice, trained
 
 from bitfleet.aggregator import devices, rounds
-from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.api.models import model_views
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.models import model_views
 from bitfleet.aggregator.context import SYNTHETIC_PICTURES, HoldOut
 from bitfleet.aggregator.models import exports
 from bitfleet.aggregator.storage import outbox

@@ -12,7 +12,7 @@ from support.inputs.foreign_networks import write_network
 
 import bitfleet
 from bitfleet.aggregator import config
-from bitfleet.aggregator.api import device_changes, fleet_commands
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
 from bitfleet.aggregator.dashboard import device as device_page
 from bitfleet.aggregator.dashboard import models as models_page
 from bitfleet.aggregator.dashboard import overview

@@ -8,9 +8,10 @@ import pytest
 from rich.console import Console
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from bitfleet.aggregator.api import device_changes, fleet_commands, queries, summaries
-from bitfleet.aggregator.api.device_schemas import DeviceDetail
-from bitfleet.aggregator.api.words import not_asked
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
+from bitfleet.aggregator.api.queries.devices import device_detail, device_views
+from bitfleet.aggregator.api.queries.fleet import status_view
+from bitfleet.aggregator.api.views.devices import DeviceDetail, not_asked
 from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.commands.fleet import status_table
 from bitfleet.aggregator.planner.round_cost import COST_KNOWN_S, Account
@@ -33,7 +34,7 @@ def fleet_rows(fleet: Fleet) -> list[Any]:
 
 def detail(fleet: Fleet, name: str) -> DeviceDetail:
     with fleet.context.store.reading() as session:
-        found = queries.device_detail(session, fleet.shared, name)
+        found = device_detail(session, fleet.shared, name)
     assert found is not None
     return found
 
@@ -203,8 +204,8 @@ def test_status_explain_log_and_list_say_the_same(open_fleet: Opener, caplog: py
         f"device a is not asked to train: {reason}; to change this: {command}"
     ], "once, not in every round"
     with fleet.context.store.reading() as session:
-        status = summaries.status(session, fleet.context, "").model_dump()
-        listed = queries.device_views(session, fleet.shared).rows
+        status = status_view(session, fleet.context, "").model_dump()
+        listed = device_views(session, fleet.shared).rows
     told = f"{reason}. To change this: {command}"
     assert f"a is not asked to train: {told}" in printed(status_table(status))
     explained = printed(explanation(detail(fleet, "a").model_dump()))

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import update
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.context import HoldOut, noise
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.storage.tables import Export, Model, Round

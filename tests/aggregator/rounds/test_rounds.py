@@ -6,7 +6,7 @@ import pytest
 from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener, collecting
 
 from bitfleet.aggregator import rounds
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.rounds import MOVES, IllegalMove
 from bitfleet.aggregator.storage import outbox

@@ -6,7 +6,7 @@ from support.fleets.ladder_fleet import ONE_CHUNK, Ladder
 from support.fleets.solved_fleet import problems
 
 from bitfleet.aggregator import rounds
-from bitfleet.aggregator.api import device_changes, fleet_commands
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
 from bitfleet.aggregator.planner.next_work import MOST_FAILURES
 from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.problems import Kind

@@ -10,7 +10,7 @@ from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from typer.testing import CliRunner
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.scheduler.energy_ledger import RecentSpending, recent_spending
 from bitfleet.aggregator.server.home_assistant import state_of
 from bitfleet.aggregator.server.metrics import Metrics

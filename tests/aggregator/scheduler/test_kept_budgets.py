@@ -8,9 +8,10 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import device_changes, queries
-from bitfleet.aggregator.api.accounts import account_views
-from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.devices import device_detail, live_views
+from bitfleet.aggregator.api.queries.energy import account_views
+from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetBudget
 from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.dashboard import energy
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
@@ -70,8 +71,8 @@ def used_everywhere(ladder: Ladder) -> set[float | None]:
     with fleet.context.store.reading() as session:
         row = session.get_one(Device, "a")
         views = [
-            queries.device_detail(session, fleet.shared, "a"),
-            *queries.live(session, fleet.context),
+            device_detail(session, fleet.shared, "a"),
+            *live_views(session, fleet.context),
             *account_views(session, [row], fleet.clock.wall()),
         ]
         percent = state_of(session, row, fleet.clock.wall())["budget_used"]

@@ -6,7 +6,7 @@ from math import fsum
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from bitfleet.aggregator.api.rounds import energy_view
+from bitfleet.aggregator.api.queries.energy import energy_view
 from bitfleet.aggregator.scheduler import energy_ledger
 from bitfleet.aggregator.storage.tables import Energy, Task
 from bitfleet.protocol.costs.traffic import Channel

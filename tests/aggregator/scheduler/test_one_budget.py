@@ -8,8 +8,9 @@ from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, Ladder
 from support.fleets.month import BOARD, OWNERS, RIGHT, Month
 from support.fleets.shared_starts import built_once
 
-from bitfleet.aggregator.api import device_changes, queries
-from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.devices import device_detail
+from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetBudget
 from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.errors import CommandRefused
@@ -47,7 +48,7 @@ def test_watt_hours_include_idle_power_and_reach_the_device(zero: Ladder) -> Non
     zero.rest()
     assert zero.models["a"][-1].budget == "144.2 Wh for 10 days"
     with zero.fleet.context.store.reading() as session:
-        view = queries.device_detail(session, zero.fleet.shared, "a")
+        view = device_detail(session, zero.fleet.shared, "a")
     assert (view.budget, view.limit_j_per_day) == ("144.2 Wh for 10 days", pytest.approx(0.05 * 14.42 * 3600))
     set_budget(zero, "a", None)
     zero.rest()

@@ -4,9 +4,9 @@ import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.api import progress, queries
-from bitfleet.aggregator.api.ladder import ladder_view
-from bitfleet.aggregator.api.words import doing
+from bitfleet.aggregator.api.queries.devices import live_views
+from bitfleet.aggregator.api.queries.ladder import ladder_view, progress_view
+from bitfleet.aggregator.api.views.devices import doing
 from bitfleet.aggregator.dashboard import progress as now_card
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.planner.runs import usual_passes
@@ -65,9 +65,9 @@ def test_if_all_are_poor_they_save_up_and_the_pause_is_shown(open_fleet: Opener)
     paused = Telemetry("training", offers["a"].task, 0.47, 0, 0, 0, 0.0, note=SAVING_ENERGY)
     fleet.devices["a"].send(TOPICS.device("a", "tele"), paused)
     with fleet.context.store.reading() as session:
-        now = progress.read(session, fleet.context)
+        now = progress_view(session, fleet.context)
         rungs = ladder_view(session, fleet.job)
-        live = queries.live(session, fleet.context)
+        live = live_views(session, fleet.context)
     assert now.left_s is None
     assert f"a is at 47% of this step: {SAVING_ENERGY}" in str(drawn(lambda: now_card.show(now, "", rungs)))
     assert doing(live[0].model_dump()) == "paused for energy"

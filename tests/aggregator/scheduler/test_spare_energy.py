@@ -4,7 +4,7 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.planner.team import LeftOut
 from bitfleet.aggregator.storage import entries, stored_tasks

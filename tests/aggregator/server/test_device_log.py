@@ -7,7 +7,8 @@ from support.fleets.api_contexts import ADMIN, NO_TOKEN, api_context_of, client_
 from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from support.servers.mqtt_client import eventually
 
-from bitfleet.aggregator.api import device_routes
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.control.fleet_commands import fetch_log
 from bitfleet.aggregator.errors import Busy
 from bitfleet.aggregator.storage.tables import Audit
 from bitfleet.protocol.wire.messages import Log, LogRequest, Status, Telemetry
@@ -62,8 +63,8 @@ def test_operators_fetch_the_log_from_the_device(fleet: Fleet) -> None:
 
 def test_a_device_that_does_not_answer_is_not_waited_for(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     (a,) = fleet.connected("a", birth={"sends_log": True})
-    monkeypatch.setattr(device_routes, "LOG_WAIT_S", 0.01)
+    monkeypatch.setattr(fleet_commands, "LOG_WAIT_S", 0.01)
     with pytest.raises(Busy, match="a did not respond"):
-        device_routes.fetch_log(api_context_of(fleet), "a")
+        fetch_log(api_context_of(fleet), "a")
     answer(a, "too late")
     assert fleet.refusals() == {}

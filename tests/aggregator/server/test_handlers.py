@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from sqlalchemy import func, select
 from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 
-from bitfleet.aggregator.api import device_changes, fleet_commands
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.tables import Outgoing, RefusalCount

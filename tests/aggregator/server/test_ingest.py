@@ -5,7 +5,7 @@ import pytest
 from support.fleets.fleet import TOPICS, Fleet, Opener, offered, refused
 from support.inputs.strategies import SHALLOW
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.tables import Update

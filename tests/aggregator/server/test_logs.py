@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from support.fleets.fleet import Fleet, offered, trained
 
-from bitfleet.aggregator.api.round_words import round_state
+from bitfleet.aggregator.api.views.rounds import round_state
 from bitfleet.aggregator.server import logs
 from bitfleet.aggregator.storage.feed import Change, watch_changes
 

@@ -12,8 +12,9 @@ from prometheus_client.samples import Sample
 from support.fleets.api_contexts import ADMIN, api_context_of, is_problem, served
 from support.fleets.fleet import Fleet, trained
 
-from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.api.rounds import energy_view, update_views
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.energy import energy_view
+from bitfleet.aggregator.api.queries.rounds import update_views
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.metrics import Metrics

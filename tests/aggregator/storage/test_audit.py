@@ -15,8 +15,8 @@ from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_co
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
-from bitfleet.aggregator.api import actions
 from bitfleet.aggregator.api.users import DAY_S, ENTRIES_PER_DAY
+from bitfleet.aggregator.api.views.audit import describe_details
 from bitfleet.aggregator.roles import ANONYMOUS, LOCAL, Actor, Role
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.audit import AuditedCommand
@@ -83,9 +83,9 @@ def test_rollouts_are_described_in_words_also_in_old_entries(http: httpx.Client,
     with client_of(api_context_of(fleet)) as upgraded:
         new, old, stopped = upgraded.get("/api/v1/audit").json()
         assert upgraded.get("/api/v1/audit?only=rejected").json() == []
-    assert "stages 20%, 100%" in actions.details(new["detail"])
-    assert actions.details(old["detail"]) == "stages 20%, 100%; each stage lasts 10 min"
-    assert actions.details({"joules": "88 Wh for 30 days"}) == "88 Wh for 30 days"
+    assert "stages 20%, 100%" in describe_details(new["detail"])
+    assert describe_details(old["detail"]) == "stages 20%, 100%; each stage lasts 10 min"
+    assert describe_details({"joules": "88 Wh for 30 days"}) == "88 Wh for 30 days"
     assert (stopped["outcome"], stopped["detail"]) == ("done", {"reason": "1 of 6 devices failed"})
 
 

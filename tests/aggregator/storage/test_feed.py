@@ -12,8 +12,9 @@ import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, is_problem
 from support.fleets.fleet import Fleet, trained
 
-from bitfleet.aggregator.api import auth, fleet_commands, users
+from bitfleet.aggregator.api import auth, users
 from bitfleet.aggregator.api.app import GOODBYE_WITHIN_S, build_app, serve_http
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.storage.feed import BEHIND, KEPT, Change, Feed, watch_changes
 from bitfleet.aggregator.storage.tables import MAIN, Device
 

@@ -13,10 +13,12 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from support.inputs.schema_4 import downgrade
 from support.inputs.strategies import SHALLOW
 
-from bitfleet.aggregator.api import queries, summaries
-from bitfleet.aggregator.api.history import history_view
-from bitfleet.aggregator.api.paging import ALL
-from bitfleet.aggregator.api.rounds import energy_view, round_views, update_views
+from bitfleet.aggregator.api.queries import ALL
+from bitfleet.aggregator.api.queries.devices import air_bytes, device_detail
+from bitfleet.aggregator.api.queries.energy import energy_view, history_view
+from bitfleet.aggregator.api.queries.fleet import problems_view, status_view, summary_view
+from bitfleet.aggregator.api.queries.models import learning_points
+from bitfleet.aggregator.api.queries.rounds import round_views, update_views
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
@@ -27,7 +29,7 @@ from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.postgres import Postgres
 from bitfleet.aggregator.storage.store import Store
-from bitfleet.aggregator.storage.tables import MAIN, Base
+from bitfleet.aggregator.storage.tables import MAIN, Base, Device
 
 
 @pytest.fixture
@@ -80,18 +82,18 @@ def shown(fleet: Fleet) -> None:
     """Run every query that the API, the page and Prometheus use."""
     for device in fleet.devices.values():
         with fleet.context.store.transaction() as session:
-            session.get_one(queries.Device, device.name).telemetry = {"sent_bytes": 1 << 40, "received_bytes": 1}
+            session.get_one(Device, device.name).telemetry = {"sent_bytes": 1 << 40, "received_bytes": 1}
     with fleet.context.store.reading() as session:
-        assert queries.air_bytes(session) == (1 << 41, 2)
+        assert air_bytes(session) == (1 << 41, 2)
         assert [row.number for row in round_views(session, ALL, newest_first=True).rows][-1] == 1
         assert len(update_views(session).rows) == 2
-        assert queries.device_detail(session, fleet.shared, "a").update_bytes > 0
-        assert type(summaries.summary(session).update_bytes) is int
+        assert device_detail(session, fleet.shared, "a").update_bytes > 0
+        assert type(summary_view(session).update_bytes) is int
         assert energy_view(session, None, None)[0].total_mj > 0
-        assert queries.problems_view(session, fleet.shared).summary
-        summaries.learning(session)
+        assert problems_view(session, fleet.shared).summary
+        learning_points(session)
         assert history_view(session, fleet.clock.wall(), since=0.0, until=1e10, each=True).points[0].updates == 2
-        summaries.status(session, fleet.context, "mqtt://localhost")
+        status_view(session, fleet.context, "mqtt://localhost")
     metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0)
     assert metrics.registry.get_sample_value("bitfleet_database_bytes") > 1e6
 

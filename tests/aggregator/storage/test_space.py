@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from support.fleets.fleet import Fleet, Opener
 
-from bitfleet.aggregator.api import summaries
+from bitfleet.aggregator.api.queries.fleet import status_view
 from bitfleet.aggregator.storage.blobs import MB
 
 
@@ -17,7 +17,7 @@ def set_free(monkeypatch: pytest.MonkeyPatch, megabytes: int) -> None:
 
 def status(fleet: Fleet) -> Any:
     with fleet.context.store.reading() as session:
-        return summaries.status(session, fleet.context, "mqtt://localhost")
+        return status_view(session, fleet.context, "mqtt://localhost")
 
 
 def test_no_round_begins_on_a_disk_that_is_nearly_full(

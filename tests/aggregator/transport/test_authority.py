@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from support.fleets.fleet import Fleet
 from support.servers.certificates import request_for
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import credentials, joining
 from bitfleet.aggregator.storage.state_dir import SecretError

@@ -17,7 +17,7 @@ from support.inputs.photographs import photographs
 
 import bitfleet
 from bitfleet.aggregator import config, health
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.config import ConfigError
 from bitfleet.aggregator.models import classes, evaluation, versions
 from bitfleet.aggregator.models.initial_model import JobMismatch

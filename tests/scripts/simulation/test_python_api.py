@@ -15,7 +15,7 @@ from reproduce.published.local_fleet import open_fleet
 from sqlalchemy import select
 
 import bitfleet
-from bitfleet.aggregator.api.round_figures import result_of
+from bitfleet.aggregator.api.queries.rounds import result_of
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.planner import judging
 from bitfleet.aggregator.storage.tables import Round

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from support.fleets.fleet import ONE_CHUNK, TOPICS, Fleet, Opener, ScriptedDevice
 from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
-from bitfleet.aggregator.api import device_changes
-from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.ladder import ladder_view
 from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models.versions import released
 from bitfleet.aggregator.planner.inputs import TOP_RUNG

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
 from support.fleets.ladder_fleet import ENERGY_MJ, PICTURES, Ladder
 
-from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.api.control import device_changes
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.costs.budget import Budget

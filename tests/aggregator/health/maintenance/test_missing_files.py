@@ -9,7 +9,7 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import problems
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind, Severity
 from bitfleet.aggregator.health.maintenance import repair, retention

@@ -5,8 +5,9 @@ from sqlalchemy import event, func, select
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.api.rounds import energy_totals, update_bytes, update_counts
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.energy import energy_totals
+from bitfleet.aggregator.api.queries.rounds import update_bytes, update_counts
 from bitfleet.aggregator.health.maintenance import pruning, retention
 from bitfleet.aggregator.health.reading import last_updates
 from bitfleet.aggregator.planner.runs import ROUNDS

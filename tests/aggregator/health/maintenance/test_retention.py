@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from bitfleet.aggregator.api import fleet_commands, summaries
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.fleet import storage_view
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Export, Model, Round, Task, Update
@@ -52,17 +53,17 @@ def test_the_version_that_devices_should_run_stays_however_old(open_fleet: Opene
 def test_history_is_limited_in_bytes_and_nothing_is_removed_during_a_read(open_fleet: Opener) -> None:
     fleet = learned(open_fleet, 3, Keep(rounds=0))
     assert versions_there(fleet) == [0, 1, 2, 3]
-    all_old = summaries.storage(fleet.shared).old.files
+    all_old = storage_view(fleet.shared).old.files
     assert all_old > 2, "nothing is removed by itself"
     grow(fleet, 0)
     fleet.shared.keep = Keep(rounds=0, mb=1)
-    old = summaries.storage(fleet.shared).old
+    old = storage_view(fleet.shared).old
     assert old.files > all_old
     with fleet.shared.blobs.held():
         assert fleet_commands.prune(fleet.shared) == (0, 0)
     assert fleet_commands.prune(fleet.shared) == (old.files, old.bytes)
     assert versions_there(fleet) == [1, 2, 3]
-    assert summaries.storage(fleet.shared).old.files == 0
+    assert storage_view(fleet.shared).old.files == 0
 
 
 def grow(fleet: Fleet, version: int) -> None:

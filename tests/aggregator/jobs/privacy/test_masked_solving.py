@@ -7,7 +7,8 @@ from support.fleets.fleet import Fleet, Opener, ScriptedDevice, refused
 from support.fleets.mask_helpers import add_up, answer, answer_all, request_of, with_helpers
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
-from bitfleet.aggregator.api import fleet_commands, queries
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.models import classes_view
 from bitfleet.aggregator.health import breakdowns
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.rounds import new_features
@@ -74,7 +75,7 @@ def test_the_classifier_equals_the_unmasked_one_and_no_sums_are_kept(fleet: Flee
     assert not any(digest in fleet.shared.blobs for digest in [*sent, row.device_set])
     assert {update.samples for update in fleet.rows(Update)} == {1}
     with fleet.context.store.reading() as session:
-        pictures = {view.name: view.pictures for view in queries.classes_view(session, fleet.context).classes}
+        pictures = {view.name: view.pictures for view in classes_view(session, fleet.context).classes}
     assert pictures == {"ant": 30, "bee": 20, "cat": 20, "dog": 5}
     fleet.clock.pass_(3600)
     fleet.run()

@@ -10,7 +10,8 @@ from support.fleets.api_contexts import api_context_of, client_of
 from support.fleets.fleet import JOB, Fleet
 from support.inputs.strategies import SHALLOW, random_tensors
 
-from bitfleet.aggregator.api import fleet_commands, summaries
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.fleet import privacy_view
 from bitfleet.aggregator.commands.rounds import privacy_account
 from bitfleet.aggregator.jobs import privacy
 from bitfleet.aggregator.jobs.checked import Private
@@ -192,14 +193,14 @@ def test_the_privacy_account_is_explained_in_words(open_fleet):
     fleet = open_fleet(PRIVATE)
     devices = fleet.connected(*NAMES)
     with fleet.context.store.reading() as session:
-        before = summaries.privacy(session, PRIVATE)
+        before = privacy_view(session, PRIVATE)
     assert before.summary == "The budget of ε = 20 is unused. It lasts for 2 rounds."
     assert "With 4 devices per round, noise drowns out learning" in before.warning
     assert before.devices_needed > 4
     play(fleet, devices)
     with fleet.context.store.reading() as session:
-        after = summaries.privacy(session, PRIVATE)
-        assert not summaries.privacy(session, JOB).private
+        after = privacy_view(session, PRIVATE)
+        assert not privacy_view(session, JOB).private
     assert after.summary.endswith("of 20 is spent after 2 rounds. 0 more rounds fit the budget.")
     assert "correct in at most" in after.meaning
     console = Console(width=400, file=StringIO(), record=True)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
-from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.api.queries.models import classes_view
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.errors import AggregatorError, CommandRefused
 from bitfleet.aggregator.jobs.job import Job
@@ -109,7 +109,7 @@ def test_the_list_survives_a_restart_and_unclear_devices_wait_for_an_operator(op
     assert excluded(fleet).keys() == {"nothing-known", "other-numbers"}
     assert "which class of the fleet is 'misc'" in excluded(fleet)["nothing-known"]
     with fleet.context.store.reading() as session:
-        view = queries.classes_view(session, fleet.context)
+        view = classes_view(session, fleet.context)
     assert view.names == [A, B, C]
     assert view.questions[2].startswith("typing-error: is class 'aple' the fleet's 'apple'?")
     assert len(view.questions) == 3

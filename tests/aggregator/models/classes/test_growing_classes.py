@@ -14,7 +14,7 @@ from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.api.queries.models import classes_view
 from bitfleet.aggregator.dashboard import attention
 from bitfleet.aggregator.dashboard.forms import Question
 from bitfleet.aggregator.errors import CommandRefused
@@ -330,7 +330,7 @@ def test_a_person_decides_on_the_page(growing: Fleet) -> None:
 
     def asked() -> Question:
         with growing.context.store.reading() as session:
-            return attention.similar_classes(queries.classes_view(session, growing.context).doubts)
+            return attention.similar_classes(classes_view(session, growing.context).doubts)
 
     first = {each.label: each.name for each in asked().fields}
     assert first.keys() == {"Flowers, on b", "trees, on c", "bush, on c"}

@@ -11,8 +11,9 @@ from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import device_changes, progress
-from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.ladder import progress_view
+from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetBudget
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.models.calibrating import quantize
 from bitfleet.aggregator.planner.rungs import advice
@@ -145,7 +146,7 @@ def test_the_status_says_which_rung_is_being_made_and_how_far_that_is(open_fleet
     request_rung(ladder.fleet.context, "W1A4")
     ladder.fleet.run()
     with ladder.fleet.context.store.reading() as session:
-        beside_round = progress.read(session, ladder.fleet.context).waits
+        beside_round = progress_view(session, ladder.fleet.context).waits
     said = *beside_round, ladder.activity("W1A4").text
     may_finish.set()
     ladder.rest()

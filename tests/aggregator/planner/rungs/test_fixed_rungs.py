@@ -10,8 +10,8 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import device_changes
-from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetRung
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetRung
 from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind

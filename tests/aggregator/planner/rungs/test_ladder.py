@@ -10,8 +10,9 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from bitfleet.aggregator.api import progress, queries
-from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.api.queries.devices import device_detail
+from bitfleet.aggregator.api.queries.ladder import ladder_view, progress_view
+from bitfleet.aggregator.api.views.fleet import Progress
 from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.dashboard import charts
 from bitfleet.aggregator.dashboard import device as device_page
@@ -43,7 +44,7 @@ def ladder(open_fleet: Opener) -> Ladder:
 
 def explained(ladder: Ladder, name: str) -> str:
     with ladder.fleet.context.store.reading() as session:
-        device = queries.device_detail(session, ladder.fleet.shared, name)
+        device = device_detail(session, ladder.fleet.shared, name)
     printed = Console(file=StringIO(), width=200)
     printed.print(explanation(device.model_dump(mode="json"), verbose=True))
     return printed.file.getvalue()
@@ -235,7 +236,7 @@ def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: 
 def test_explain_and_the_page_show_savings_and_metered_downloads(ladder: Ladder) -> None:
     ladder.fleet.devices["a"].say_birth(metered_mb_per_month=100.0)
     with ladder.fleet.context.store.reading() as session:
-        device = queries.device_detail(session, ladder.fleet.shared, "a")
+        device = device_detail(session, ladder.fleet.shared, "a")
         view = device_page.View(device, None, {}, [], None, ladder_view(session, ladder.fleet.job), 0.0)
     for text in (explained(ladder, "a"), str(drawn(lambda: device_page._comparison(view)))):
         assert "all from fewer bits" in text
@@ -250,9 +251,9 @@ def test_an_accuracy_axis_ends_at_100_percent() -> None:
 
 @pytest.mark.scenario
 def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet: Opener) -> None:
-    def now() -> progress.Progress:
+    def now() -> Progress:
         with ladder.fleet.context.store.reading() as session:
-            return progress.read(session, ladder.fleet.context)
+            return progress_view(session, ladder.fleet.context)
 
     ladder = Ladder.of(open_fleet, {"W8A8": (80, 90)})
     device = ladder.fleet.devices["a"]
@@ -261,7 +262,7 @@ def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet:
     while not now().step:
         ladder.answer(device)
         ladder.fleet.run()
-    assert now() == progress.Progress("Fine-tuning W8A8@8", "Step 1 of 4.", 0.0, is_timed=True, left_s=None)
+    assert now() == Progress("Fine-tuning W8A8@8", "Step 1 of 4.", 0.0, is_timed=True, left_s=None)
 
     ladder.fleet.clock.pass_(20)
     (offer,) = device.take(Offer)
@@ -275,7 +276,7 @@ def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet:
     ladder.fleet.run()
     assert (now().step, now().left_s) == ("Step 2 of 4.", pytest.approx(3 * 20, abs=1))
     ladder.rest()
-    assert now() == progress.Progress("Up to date", is_idle=True)
+    assert now() == Progress("Up to date", is_idle=True)
 
 
 @pytest.mark.scenario

@@ -11,8 +11,9 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import device_changes, queries
-from bitfleet.aggregator.api.bulk_schemas import SetBudget, SetRung
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.devices import device_detail, live_views
+from bitfleet.aggregator.api.views.changes import SetBudget, SetRung
 from bitfleet.aggregator.commands import fleet as status_command
 from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.dashboard.day import show_day
@@ -72,7 +73,7 @@ def test_every_warning_about_a_budget_can_be_read(open_fleet: Opener, birth: dic
             report(ladder, "a", used_j, Spending(60, pictures=100, answers_mj=1e3 * used_j))
             with ladder.fleet.context.store.reading() as session:
                 problems = health.current(session, ladder.fleet.shared)
-                device = queries.device_detail(session, ladder.fleet.shared, "a")
+                device = device_detail(session, ladder.fleet.shared, "a")
             texts += [device.reason, *device.notes, device.day.basis]
             texts += [text for each in problems for text in (each.summary, each.remedy)]
             kinds |= {each.kind for each in problems}
@@ -97,8 +98,8 @@ def test_every_screen_has_the_same_day(open_fleet: Opener) -> None:
     hour = Spending(3600, pictures=4000, answers_mj=300_000, learning_mj=40_000)
     report(ladder, "a", 300 + 500 / 24 + 40, Spending(60) + hour, 3600.0)
     with ladder.fleet.context.store.reading() as session:
-        device = queries.device_detail(session, ladder.fleet.shared, "a")
-        (live,) = queries.live(session, ladder.fleet.context)
+        device = device_detail(session, ladder.fleet.shared, "a")
+        (live,) = live_views(session, ladder.fleet.context)
     assert live.planned_j_per_day == device.planned_j_per_day == device.day.planned_j == 7500
     assert live.used_j_per_day == device.used_j_per_day == device.day.used_j == pytest.approx(7740)
     assert printed(explanation(device.model_dump())).startswith(

@@ -5,7 +5,7 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import progress
+from bitfleet.aggregator.api.queries.ladder import progress_view
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.ladder import LONGEST_WAIT_S
@@ -149,5 +149,5 @@ def test_a_run_shows_only_its_own_exclusions(open_fleet: Opener) -> None:
     for rung, names in [("W1A4", ()), ("W8A8", ("b",))]:
         with ladder.fleet.context.store.transaction() as session:
             record_left_out(session, rung, {"b": LeftOut.TOO_COSTLY})
-            found = progress.read(session, ladder.fleet.context)
+            found = progress_view(session, ladder.fleet.context)
         assert (found.title, found.left_out) == ("Fine-tuning W8A8@8", names)

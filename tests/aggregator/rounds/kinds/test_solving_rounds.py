@@ -8,7 +8,7 @@ from support.fleets.api_contexts import api_context_of, client_of
 from support.fleets.fleet import JOB, STRAIGHT, TOPICS, Fleet, Opener, refused
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.rounds.kinds import solve
 from bitfleet.aggregator.scheduler.ladder import label_check, wanted_sums

@@ -6,7 +6,8 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, PICTURES, Ladder
 from support.fleets.solved_fleet import joined, problems
 
-from bitfleet.aggregator.api import device_changes, fleet_commands, queries
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
+from bitfleet.aggregator.api.queries.devices import device_views
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.models.backbone import trainable
@@ -381,7 +382,7 @@ def test_a_device_is_listed_between_joining_and_connecting(open_fleet: Opener) -
     fleet = Ladder.of(open_fleet, BETTER).fleet
     fleet.join("new")
     with fleet.context.store.reading() as session:
-        assert [view.id for view in queries.device_views(session, fleet.shared).rows] == ["a", "new"]
+        assert [view.id for view in device_views(session, fleet.shared).rows] == ["a", "new"]
 
 
 @pytest.mark.scenario

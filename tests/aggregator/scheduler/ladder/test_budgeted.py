@@ -5,7 +5,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import has, problems
 
-from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.planner.rungs.ranking import credited_accuracies

@@ -8,7 +8,7 @@ from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_co
 from support.fleets.fleet import Fleet
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, right, round_of
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
 from bitfleet.protocol.operators import onnx_file
 from bitfleet.protocol.wire.messages import NO_PICTURES, ModelOffer

@@ -7,7 +7,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.models import calibrating
 from bitfleet.aggregator.planner.runs import ROUNDS

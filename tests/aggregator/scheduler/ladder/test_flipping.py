@@ -15,7 +15,7 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 from bitfleet.aggregator import config
-from bitfleet.aggregator.api import export_plan
+from bitfleet.aggregator.api.queries.export import export_plan
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.models.export_order import Order
 from bitfleet.aggregator.planner import flips as rule
@@ -277,7 +277,7 @@ def test_an_export_waits_for_flips_and_their_scores(start) -> None:
 
     def ready_version() -> int | None:
         order = Order("W8A8@24")
-        return fleet.read(lambda session: export_plan.plan(session, fleet.context.job, order, fleet.context)).version
+        return fleet.read(lambda session: export_plan(session, fleet.context.job, order, fleet.context)).version
 
     seen = set()
     fleet.context.fleet.on_transition = lambda *_: seen.add(ready_version())

@@ -14,8 +14,8 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 
-from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.api.client import ClientError
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.context import Keep
 from bitfleet.aggregator.models import export_set
 from bitfleet.aggregator.scheduler import ladder

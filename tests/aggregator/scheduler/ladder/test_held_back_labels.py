@@ -10,8 +10,8 @@ from support.fleets.fleet import Fleet
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.api.models import accept_labels
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.control.fleet_commands import accept_labels
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind

@@ -7,8 +7,9 @@ from support.fleets.api_contexts import ADMIN, api_context_of, client_of
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator import config, devices
-from bitfleet.aggregator.api import device_changes, queries
-from bitfleet.aggregator.api.bulk_schemas import SetBudget
+from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.devices import device_detail
+from bitfleet.aggregator.api.views.changes import SetBudget
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.protocol.model.rungs import LISTED_FAMILIES
 
@@ -23,7 +24,7 @@ def ladder(open_fleet) -> Ladder:
 
 def advice(ladder: Ladder, name: str = "a") -> str:
     with ladder.fleet.context.store.reading() as session:
-        return queries.device_detail(session, ladder.fleet.shared, name).network_advice
+        return device_detail(session, ladder.fleet.shared, name).network_advice
 
 
 def test_a_budget_that_only_the_other_network_fits(ladder: Ladder) -> None:

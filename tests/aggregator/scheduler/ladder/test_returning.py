@@ -9,7 +9,7 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import SOLVED, has, joined, problems, ready, round_of
 
 from bitfleet.aggregator import rounds
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health.maintenance import repair
 from bitfleet.aggregator.models import classes, exports

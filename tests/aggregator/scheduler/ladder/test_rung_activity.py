@@ -8,7 +8,7 @@ from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
 from bitfleet.aggregator.storage.blobs import Space

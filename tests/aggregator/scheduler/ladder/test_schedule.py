@@ -5,7 +5,8 @@ from sqlalchemy import select
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
-from bitfleet.aggregator.api import device_changes, fleet_commands, progress
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
+from bitfleet.aggregator.api.queries.ladder import progress_view
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.waits import Ending, Why
@@ -103,7 +104,7 @@ def test_the_second_run_is_named_and_expected_to_take_twice_as_long(open_fleet: 
         ladder.step()
         fleet.run_and_quantize()
     with fleet.context.store.reading() as session:
-        now = progress.read(session, fleet.context)
+        now = progress_view(session, fleet.context)
     assert (now.step, now.left_s) == ("Second run, step 1 of 4.", pytest.approx(ROUNDS * 2 * 20, abs=1))
     first, *_, second = (summary(row) for row in fleet.rows(Round) if row.kind == "tune")
     assert (first, second) == ("fine-tuned W8A8, step 1 of 4", "fine-tuning W8A8, second run, step 1 of 4")

@@ -7,7 +7,7 @@ from sqlalchemy import text
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.api.models import model_view
+from bitfleet.aggregator.api.queries.models import model_view
 from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.scheduler.ladder import stages
 from bitfleet.aggregator.storage.tables import Model

@@ -12,8 +12,8 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 from bitfleet.aggregator import config
-from bitfleet.aggregator.api import device_changes, fleet_commands
-from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
+from bitfleet.aggregator.api.queries.ladder import ladder_view
 from bitfleet.aggregator.models import backbone, scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder import teaching

@@ -5,8 +5,8 @@ from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.api.round_words import training_facts
-from bitfleet.aggregator.api.timeline import accuracy_by_rung
+from bitfleet.aggregator.api.queries.audit import accuracy_by_rung
+from bitfleet.aggregator.api.views.rounds import training_facts
 from bitfleet.aggregator.dashboard import trainings as card
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.model_states import TrainingView

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
-from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.api.queries.devices import device_detail
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.scheduler import tasks
 from bitfleet.aggregator.storage.tables import Export, Update
@@ -28,7 +28,7 @@ def light(fleet: Fleet, name: str = "light") -> ScriptedDevice:
 def told(fleet: Fleet, name: str) -> str:
     """Return the API's description of a device."""
     with fleet.context.store.reading() as session:
-        view = queries.device_detail(session, fleet.shared, name)
+        view = device_detail(session, fleet.shared, name)
     assert view is not None
     return view.trains
 

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, collecting, refused
 
-from bitfleet.aggregator.api import fleet_commands, queries
+from bitfleet.aggregator.api.control import fleet_commands
+from bitfleet.aggregator.api.queries.devices import device_detail
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.storage.tables import Update
 from bitfleet.protocol.model.architecture import Tensors
@@ -47,7 +48,7 @@ def invited(fleet: Fleet) -> set[str]:
 
 def detail(fleet: Fleet, name: str) -> Any:
     with fleet.context.store.reading() as session:
-        return queries.device_detail(session, fleet.shared, name)
+        return device_detail(session, fleet.shared, name)
 
 
 @pytest.mark.smoke

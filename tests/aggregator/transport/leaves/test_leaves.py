@@ -20,7 +20,7 @@ from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.leaf_tree import ROOT, SHARED
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import device_changes, fleet_commands
+from bitfleet.aggregator.api.control import device_changes, fleet_commands
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health.maintenance import repair, retention

@@ -1,0 +1,347 @@
+"""Applies or previews a change of budget, rung, group, quarantine or membership for devices, in one transaction."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from math import isfinite
+from typing import Final
+
+from sqlalchemy import func, select
+
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.api.control.effects import choice_of, describe_effects, effect_on, rung_namer_of
+from bitfleet.aggregator.api.views import some_of
+from bitfleet.aggregator.api.views.changes import (
+    Change,
+    ChangeAnswer,
+    Choice,
+    Effect,
+    Release,
+    Revoke,
+    SetBudget,
+    SetGroup,
+    SetQuarantine,
+    SetRung,
+)
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.devices import suggestion
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.members import credentials, display_names, joining
+from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.scheduler import balance, decisions, energy_ledger, quarantine
+from bitfleet.aggregator.scheduler.ladder import forgetting, network_advice, requests
+from bitfleet.aggregator.scheduler.tasks import mark_missed
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Task
+from bitfleet.common.number_formats import plural
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
+from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
+
+AUTO: Final = "auto"
+"""In place of a rung: the fleet chooses."""
+
+
+def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnswer:
+    """What `apply` would return now. It only reads, so any thread may call it."""
+    change = checked(change)
+    with fleet.store.reading() as session:
+        rows = _affected(session, ids, change)
+        before = _choices(session, rows)
+        warnings = list(_shortages(session, fleet, rows, change))
+        session.expunge_all()  # changes to the rows now stay in memory
+        match change:
+            case SetBudget(action="set_budget"):
+                _set_budget(session, fleet, rows, _budget(change))
+            case SetRung():
+                _set_rung(session, fleet, rows, change.rung)
+            case SetGroup():
+                job = fleet.job_of_group(change.group)
+                moved = [row for row in rows if row.job != job]
+                for row in moved:
+                    joining.start_afresh(row, job)
+                _choose(session, fleet, moved)
+        return answer_for(session, fleet, change, rows, _effects(session, fleet, rows, before), warnings)
+
+
+def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnswer:
+    """Change all the devices, or none.
+
+    Raises:
+        CommandRefused: a device is unknown, a value is invalid, or there is no device to release.
+    """
+    change = checked_for_apply(change)
+    with fleet.store.transaction() as session:
+        rows = _affected(session, ids, change)
+        pending = entries.PENDING_CHANGE.get(session, entries.FLEET)
+        if pending and not (isinstance(change, Revoke) or set(ids).isdisjoint(pending.devices)):
+            raise still_changing(pending)
+        warnings = list(_shortages(session, fleet, rows, change))
+        answer = answer_for(session, fleet, change, rows, apply_to(session, fleet, rows, change), warnings)
+    if isinstance(change, Revoke):
+        disconnect(fleet, rows)
+    return answer
+
+
+def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: Change) -> list[Effect]:
+    before = _choices(session, rows)
+    match change:
+        case SetBudget(action="set_budget"):
+            _offer(session, fleet, _set_budget(session, fleet, rows, _budget(change)))
+        case SetRung():
+            _offer(session, fleet, _set_rung(session, fleet, rows, change.rung))
+            for context, _ in _by_job(session, fleet, rows):
+                if context.job.chooses_together:  # the others get what is left
+                    context.has_new_scores = True
+                    context.chosen_for = None
+        case SetBudget():
+            _set_training_budget(session, fleet, rows, _budget(change))
+        case SetGroup():
+            _set_group(session, fleet, rows, change.group)
+        case _:
+            with session.no_autoflush:
+                for row in _in_batches(session, rows):
+                    _change_one(session, joining.enter_job_of(session, fleet, row), row, change)
+    _settle_stopped_changes(session, {row.id for row in rows}, change)
+    return _effects(session, fleet, rows, before)
+
+
+def _settle_stopped_changes(session: JobSession, ids: set[str], change: Change) -> None:
+    """A change that has stopped no longer misses devices that have got another of its kind, or were removed."""
+    stopped = entries.STOPPED_CHANGES.get(session, entries.FLEET)
+    if not stopped:
+        return
+    remaining = []
+    for earlier in stopped:
+        action = earlier.change["action"]
+        is_settled = action == change.action or (isinstance(change, Revoke) and action != "forget")
+        if left := [name for name in earlier.devices if not (is_settled and name in ids)]:
+            remaining.append(replace(earlier, devices=left))
+    entries.STOPPED_CHANGES.put(session, remaining, entries.FLEET)
+
+
+def check(fleet: FleetContext, ids: Sequence[str], change: Change) -> tuple[list[str], list[str]]:
+    """Raise what `apply` would raise, or else return the devices that it affects, and its warnings of too few."""
+    with fleet.store.reading() as session:
+        rows = _affected(session, ids, change, is_brief=True)
+        affected = [row.id for row in rows]
+        warnings = list(_shortages(session, fleet, rows, change))
+    if isinstance(change, SetBudget):
+        _budget(change)
+    if isinstance(change, SetRung):
+        with fleet.store.reading() as session:
+            for portion in devices.by_id_in_portions(session, affected):
+                for context, members in _by_job(session, fleet, portion):
+                    _rung_for(context, members, change.rung)
+    return affected, warnings
+
+
+def still_changing(pending: entries.PendingChange) -> CommandRefused:
+    left = plural(len(pending.devices), "device")
+    advice = f"try again in a few seconds, or run '{spell('cancel-change')}'"
+    return CommandRefused(Fault.CONFLICT, f"an earlier change has yet to reach {left}; {advice}")
+
+
+def _in_batches(session: JobSession, rows: Sequence[Device]) -> Iterator[Device]:
+    """Flush now and then: a flush per device is slow, and so is `JobSession.get` with thousands of pending rows."""
+    for begin in range(0, len(rows), joining.WELCOME_BATCH):
+        yield from rows[begin : begin + joining.WELCOME_BATCH]
+        session.flush()
+
+
+def checked_for_apply(change: Change) -> Change:
+    if isinstance(change, SetQuarantine) and not change.reason:  # a preview needs none
+        raise CommandRefused(Fault.INVALID, "give a reason for the quarantine")
+    return checked(change)
+
+
+def checked(change: Change) -> Change:
+    match change:
+        case SetBudget(joules_per_day=float(joules)) if not (isfinite(joules) and joules >= 0):
+            name = "budget" if change.action == "set_budget" else "training budget"
+            raise CommandRefused(Fault.INVALID, f"{name} = {joules} J/day: expected 0 or more")
+        case SetRung(rung=str(typed)) if typed.strip().lower() == AUTO:
+            return change.model_copy(update={"rung": None})
+        case SetGroup():
+            return change.model_copy(update={"group": display_names.checked(change.group, "group")})
+    return change
+
+
+def _budget(change: SetBudget) -> Budget | None:
+    typed = change.joules_per_day
+    if not isinstance(typed, str):
+        return None if typed is None else Budget(joules=min(typed, MAINS_J_PER_DAY))
+    if change.action == "set_training_budget":
+        raise CommandRefused(Fault.CONFLICT, f"training budget = {typed!r}: expected joules a day")
+    return Budget.parse(typed)
+
+
+def not_members(names: Sequence[str], hint: str = "") -> CommandRefused:
+    quoted = some_of([repr(name) for name in names])
+    subject = f"device {quoted} is not a member" if len(names) == 1 else f"devices {quoted} are not members"
+    return CommandRefused(Fault.NOT_FOUND, f"{subject} of the fleet{hint}")
+
+
+def _affected(session: JobSession, ids: Sequence[str], change: Change, *, is_brief: bool = False) -> Sequence[Device]:
+    rows = devices.by_id(session, ids, is_brief=is_brief)
+    if unknown := sorted(set(ids) - {row.id for row in rows}):
+        raise not_members(unknown, suggestion(session, unknown[0]))
+    if isinstance(change, Release) and not (rows := [row for row in rows if row.quarantined]):
+        subject = f"device {ids[0]!r} is not" if len(ids) == 1 else "none of these devices is"
+        raise CommandRefused(Fault.CONFLICT, f"{subject} in quarantine")
+    return rows
+
+
+def _choices(session: JobSession, rows: Sequence[Device]) -> list[Choice | None]:
+    return [choice_of(session, row) for row in rows]
+
+
+def _effects(
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], before: Sequence[Choice | None]
+) -> list[Effect]:
+    return [
+        effect_on(session, row, earlier, rung_namer_of(fleet, row.job))
+        for row, earlier in zip(rows, before, strict=True)
+    ]
+
+
+def answer_for(
+    session: JobSession,
+    fleet: FleetContext,
+    change: Change,
+    rows: Sequence[Device],
+    effects: list[Effect],
+    warnings: list[str],
+) -> ChangeAnswer:
+    answer = describe_effects(change, effects, fleet)
+    answer.warnings += warnings
+    if change.action == "set_budget":
+        advised = (network_advice.advise(session, *each) for each in _by_job(session, fleet, rows))
+        answer.warnings += filter(None, advised)
+    return answer
+
+
+def _by_job(
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device]
+) -> Iterator[tuple[JobContext, list[Device]]]:
+    """Members by job; the session enters each job in turn."""
+    for name, context in fleet.jobs.items():
+        if members := [row for row in rows if row.job == name and not row.revoked]:
+            session.enter(name)
+            yield context, members
+
+
+def _shortages(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: Change) -> Iterator[str]:
+    """A warning for each job that the change leaves with too few devices."""
+    if isinstance(change, SetGroup):
+        rows = [row for row in rows if row.job != fleet.job_of_group(change.group)]
+    elif not isinstance(change, SetQuarantine | Revoke):
+        return
+    if not fleet.peers.is_alone:  # devices of other aggregators count, too
+        return
+    for context, leaving in _by_job(session, fleet, [row for row in rows if not row.quarantined]):
+        active = select(func.count()).where(devices.belongs(session), Device.quarantined == "")
+        left = (session.scalar(active) or 0) - len(leaving)
+        needed = context.job.min_devices
+        if left < needed:
+            yield f"This leaves job {context.name} with {plural(left, 'device')}, and a round needs {needed}."
+
+
+def _choose(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> list[Device]:
+    """Choose precisions again, and return the devices for which that is possible."""
+    chosen = []
+    for context, members in _by_job(session, fleet, [row for row in rows if row.has_info]):
+        decisions.assign(session, context.job, *members)
+        chosen += members
+    return chosen
+
+
+def _set_budget(
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], budget: Budget | None
+) -> list[Device]:
+    for row in rows:
+        row.override = budget
+    energy_ledger.renew_usage(session, rows, fleet.clock())
+    return _choose(session, fleet, rows)
+
+
+def _set_training_budget(
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], budget: Budget | None
+) -> None:
+    with session.no_autoflush:
+        for row in _in_batches(session, rows):
+            balance.set_training_limit(session, row.id, None if budget is None else budget.joules)
+    _offer(session, fleet, [row for row in rows if KEEPS_BUDGET in row.info_or_blank.codecs])
+
+
+def _set_rung(session: JobSession, fleet: FleetContext, rows: Sequence[Device], typed: str | None) -> list[Device]:
+    for context, members in _by_job(session, fleet, rows):
+        rung = _rung_for(context, members, typed)
+        for row in members:
+            row.fixed_rung = rung
+    return _choose(session, fleet, rows)
+
+
+def _rung_for(context: JobContext, rows: Sequence[Device], typed: str | None) -> str:
+    """Return the rung as it is stored, if all these devices can run it. Empty if the fleet is to choose."""
+    if typed is None:
+        return ""
+    rung = requests.checked_fixed_rung(context, typed)
+    for row in rows:
+        if why := requests.why_unable_to_run(context.job, row, rung):
+            raise CommandRefused(Fault.CONFLICT, f"{row.id} cannot run {context.job.rung_name(str(rung))}: {why}")
+    return str(rung)
+
+
+def _offer(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> None:
+    for row in _in_batches(session, rows):
+        exports.offer_model(session, joining.enter_job_of(session, fleet, row), row)
+
+
+def _set_group(session: JobSession, fleet: FleetContext, rows: Sequence[Device], group: str) -> None:
+    for row in rows:
+        row.group = group
+    joining.welcome(session, fleet, [row for row in rows if joining.place(session, fleet, row)])
+
+
+def _change_one(session: JobSession, context: JobContext, row: Device, change: Change) -> None:
+    match change:
+        case SetQuarantine():
+            quarantine.shut_out(session, context, row, change.reason)
+        case Release():
+            quarantine.release(row, context.fleet.clock())
+        case Revoke(action="revoke"):
+            revoke(session, context.fleet, row)
+        case Revoke():
+            if not row.revoked:  # revoking again would invalidate the join token of its replacement
+                revoke(session, context.fleet, row)
+            forgetting.forget(session, context, row)
+
+
+def revoke(session: JobSession, fleet: FleetContext, row: Device) -> None:
+    """Mark a device as removed; `disconnect` follows after the commit."""
+    row.revoked = True
+    row.released_at = fleet.clock()
+    credentials.revoke_certificates(session, row.id, fleet.clock())
+    mark_missed(session, Task.device == row.id)
+
+
+def disconnect(fleet: FleetContext, rows: Sequence[Device]) -> None:
+    for row in rows:
+        fleet.jobs[row.job].uploads.drop(row.id)
+    fleet.disconnect(*(row.id for row in rows))
+
+
+def set_budget(fleet: FleetContext, device: str, joules: float | str | None) -> None:
+    """Set a device's budget, as `Budget.for_api` gives it; None restores the device's own, 0 allows no energy."""
+    apply(fleet, [device], SetBudget(action="set_budget", joules_per_day=joules))
+
+
+def set_training_budget(fleet: FleetContext, device: str, joules: float | None) -> None:
+    """Limit the energy of taking part in rounds, in J per day; None restores the device's own limit, 0 excludes it."""
+    apply(fleet, [device], SetBudget(action="set_training_budget", joules_per_day=joules))
+
+
+def set_rung(fleet: FleetContext, device: str, rung: str | None) -> None:
+    """Fix a device's rung; None lets the fleet choose again."""
+    apply(fleet, [device], SetRung(action="set_rung", rung=rung))

@@ -1,0 +1,323 @@
+"""Reads a job's versions, the models that devices run, what the fleet adds, and the classes."""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from operator import itemgetter
+from typing import Any, Final
+
+from sqlalchemy import ColumnElement, func, select
+
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.api.queries import ALL, Page, Window, page_of, rung_namer_at, view
+from bitfleet.aggregator.api.queries.rounds import pruned_update_bytes
+from bitfleet.aggregator.api.views.models import (
+    AccuracyView,
+    ClassAccuracyView,
+    ClassesView,
+    ClassView,
+    DoubtView,
+    EvaluationView,
+    ExportView,
+    GainView,
+    LearningPoint,
+    ModelView,
+    RunningModel,
+)
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.model_states import Deployed
+from bitfleet.aggregator.models import classes, deployed, evaluation, exports, forgotten, versions
+from bitfleet.aggregator.models.classes.lists import ClassList
+from bitfleet.aggregator.models.evaluation import Evaluation, fine_tuned_without
+from bitfleet.aggregator.rounds.kinds import masked_solve
+from bitfleet.aggregator.storage import stored_models, stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Energy, Export, Model, Update
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO, Claim
+from bitfleet.protocol.classifier.gain import Gain, Verdict
+from bitfleet.protocol.model.rungs import model_name, parse_rung
+from bitfleet.protocol.wire.messages import ClassSource, Stage
+
+LISTED = (
+    Model.released.is_(True),
+    Model.version.in_(select(Export.version)),
+    (Model.backbone == "") | (Model.held_out != ""),
+)
+"""The conditions for a released version that has files, and is a complete model rather than just a backbone."""
+
+_VERDICTS: Final = {
+    Verdict.HELPS: "The fleet adds {points} points to what a device reaches alone.",
+    Verdict.TOO_FEW: "Too few pictures to tell what the fleet adds. Add more days or objects.",
+    Verdict.MAY_HELP: "The gain from the fleet is within the uncertainty.",
+    Verdict.NO_HELP: "The fleet does not raise the accuracy.",
+    Verdict.ONE_CLASS: "With only one class, a device could not classify anything alone.",
+    Verdict.ONLY_DEVICE: "Only one device has labelled pictures, so there is no gain from a fleet yet.",
+    Verdict.MASKED: "With masked sums, devices do not report their accuracy. Each writes it to its own log.",
+    Verdict.UNKNOWN: "The gain from the fleet is not measured yet.",
+}
+
+
+# --- versions ---
+
+
+def model_views(
+    session: JobSession, context: JobContext, window: Window = ALL, *, exported: bool = False
+) -> Page[ModelView]:
+    """List released versions, newest first. With `exported`, list only those that have ONNX files."""
+    conditions: list[ColumnElement[bool]] = [*LISTED] if exported else [Model.released.is_(True)]
+    rows = page_of(session, Model, conditions, [Model.version], window, newest_first=True)
+    evaluated = evaluation.by_version(session, context)
+    return rows.map(lambda row: _model(session, context, row, evaluated.get(row.version)))
+
+
+def model_view(session: JobSession, context: JobContext, version: int) -> ModelView | None:
+    row = session.get(Model, version)
+    return _model(session, context, row, evaluation.by_version(session, context).get(version)) if row else None
+
+
+def evaluation_view(found: Evaluation | None) -> EvaluationView | None:
+    if found is None:
+        return None
+    classes = [view(ClassAccuracyView, each) for each in found.accuracy.classes]
+    record = found.record if found.record and found.record.predicts_new_pictures else None
+    return view(
+        EvaluationView,
+        found,
+        pictures=found.accuracy.pictures,
+        right=found.accuracy.right,
+        classes=classes,
+        summary=str(found),
+        confusions=found.accuracy.confusions,
+        applies_to=record.applies_to if record else "",
+        accuracy=record and record.value,
+        range=record and record.range,
+    )
+
+
+def _model(session: JobSession, context: JobContext, row: Model, evaluated: Evaluation | None) -> ModelView:
+    exports = select(Export).where(Export.of_job(session), Export.version == row.version).order_by(Export.precision)
+    named = rung_namer_at(session, context.job, row.version)
+    files = [view(ExportView, export, name=named(export.precision)) for export in session.scalars(exports)]
+    return view(
+        ModelView,
+        row,
+        rung=row.lower_rung,
+        is_withheld=forgotten.is_withheld(session, row),
+        exports=files if row.held_out or not row.backbone else [],
+        evaluation=evaluation_view(evaluated),
+        accuracy_record=evaluation.accuracy_of(session, context, row),
+    )
+
+
+def newest_version(session: JobSession) -> int:
+    return session.scalar(select(func.max(Model.version)).where(Model.of_job(session), Model.released)) or 0
+
+
+def learning_points(session: JobSession) -> list[LearningPoint]:
+    """List evaluated exports by version, with the fleet's total traffic and energy up to each."""
+    sent = _until(session, Update.round, func.sum(Update.payload_bytes), Update.accepted)
+    fp32 = _until(session, Update.round, func.sum(Update.fp32_bytes), Update.accepted)
+    earlier_bytes, earlier_fp32_bytes = pruned_update_bytes(session)
+    spent = _until(session, Energy.round, func.sum(Energy.energy_mj))
+    rows = select(Export, Model.made_at).join(Model, Model.version == Export.version)
+    order = rows.where(Export.accuracy.is_not(None)).order_by(Export.version, Export.precision)
+    return [
+        LearningPoint(
+            version=export.version,
+            made_at=made_at,
+            precision=export.precision,
+            weight_bits=weight_bits(export.precision),
+            accuracy=export.accuracy or 0.0,
+            model_bytes=export.model_bytes,
+            update_bytes=earlier_bytes + _at(sent, export.version),
+            update_fp32_bytes=earlier_fp32_bytes + _at(fp32, export.version),
+            energy_mj=_at(spent, export.version),
+        )
+        for export, made_at in session.execute(order)
+    ]
+
+
+def weight_bits(precision: str) -> int:
+    return parse_rung(precision).weight_bits
+
+
+def _until(session: JobSession, by: Any, sum_: Any, *conditions: Any) -> list[tuple[int, Any]]:
+    """Running totals by round."""
+    rows = session.execute(select(by, sum_).where(*conditions).group_by(by).order_by(by)).all()
+    return list(zip([number for number, _ in rows], accumulate(part or 0 for _, part in rows), strict=True))
+
+
+def _at(sums: list[tuple[int, Any]], number: int) -> Any:
+    """The total up to and including a round."""
+    place = bisect_right(sums, number, key=itemgetter(0))
+    return sums[place - 1][1] if place else 0
+
+
+# --- what devices run ---
+
+
+def running_models(session: JobSession, context: JobContext, running: Sequence[Deployed]) -> list[RunningModel]:
+    """Describe the most common version of each rung. Empty if the job trains from scratch."""
+    by_rung = dict[str, RunningModel]()
+    for file in running:
+        row = session.get(Model, file.version)
+        if file.precision in by_rung:
+            by_rung[file.precision].devices += file.devices
+        elif row is not None and row.held_out:
+            name = model_name(file.precision, context.job.network)
+            if row.version < credit.last_move(session):
+                name = "The previous network"
+            by_rung[file.precision] = RunningModel(
+                name=name,
+                rung=file.precision,
+                version=row.version,
+                fine_tuned=bool(row.trained),
+                devices=file.devices,
+                accuracy_record=evaluation.accuracy_of(session, context, row),
+                fine_tuned_without=fine_tuned_without(session, row),
+            )
+    return list(by_rung.values())
+
+
+def model_on(session: JobSession, context: JobContext, device: Device) -> RunningModel | None:
+    """Describe the file that a device has announced. The version in its telemetry may lag behind."""
+    version = stored_models.newest_with_file(session, device.model_digest)
+    files = () if version is None else exports.of_version(session, version)
+    running = [Deployed(file.version, file.precision, 1, None) for file in files if file.digest == device.model_digest]
+    return next(iter(running_models(session, context, running)), None)
+
+
+def accuracy_on(session: JobSession, device: Device, model: RunningModel | None) -> str:
+    """Describe the accuracy of the model that a device runs. Empty if it is not measured."""
+    if model is None or model.accuracy_record is None:
+        return ""
+    return deployed.describe_accuracy_on(device, session.get_one(Model, model.version), model.accuracy_record)
+
+
+# --- what the fleet adds ---
+
+
+def fleet_gain(session: JobSession, context: JobContext) -> GainView | None:
+    """None if no device has any figure, or the job trains from scratch."""
+    if not context.job.rungs:  # a device that has come from a pretrained job may still report its figures
+        return None
+    if found := deployed.gain_in_fleet(session, context):
+        return _gain_view(found)
+    return _masked() if _has_masks(context) else None
+
+
+def device_gain(session: JobSession, context: JobContext, device: Device) -> GainView | None:
+    """None if the device has no labelled pictures, or the job trains from scratch."""
+    info = device.info_or_blank
+    if not (context.job.rungs and info.samples):
+        return None
+    if info.stages or not _has_masks(context):
+        return _gain_view(Gain.of(info.stages, info.held_back))
+    known = classes.known(session)
+    if known is None or info.class_source != ClassSource.FOLDERS:
+        return _masked()
+    return _masked(len(info.classes), len(known.classes))
+
+
+def _has_masks(context: JobContext) -> bool:
+    return "masked_solve" in context.job.strategy.kinds
+
+
+def _masked(alone: int | None = None, with_fleet: int | None = None) -> GainView:
+    summary = _VERDICTS[Verdict.MASKED] + _classes(alone, with_fleet, devices=1)
+    return GainView(classes_alone=alone, classes_with_fleet=with_fleet, verdict=Verdict.MASKED, summary=summary)
+
+
+def _gain_view(gain: Gain) -> GainView:
+    claims = gain.claims
+    shared = claims.get("fine_tuned") or claims.get("fleet")
+    points = round(100 * (shared.accuracy - claims["alone"].accuracy)) if shared and "alone" in claims else None
+    return GainView(
+        points=points,
+        alone=_accuracy_view(claims.get("alone")),
+        fleet=_accuracy_view(claims.get("fleet")),
+        fine_tuned=_accuracy_view(claims.get("fine_tuned")),
+        classes_alone=gain.classes_alone,
+        classes_with_fleet=gain.classes_with_fleet,
+        devices=gain.devices,
+        proven=gain.is_proven,
+        verdict=gain.verdict,
+        summary=_VERDICTS[gain.verdict].format(points=points)
+        + _classes(gain.classes_alone, gain.classes_with_fleet, gain.devices),
+        notes=list(_notes(gain)),
+    )
+
+
+def _accuracy_view(claim: Claim | None) -> AccuracyView | None:
+    if claim is None:
+        return None
+    return AccuracyView(accuracy=claim.accuracy, range=claim.range, right=claim.right, pictures=claim.pictures)
+
+
+def _classes(alone: int | None, with_fleet: int | None, devices: int) -> str:
+    if alone is None or with_fleet in {None, alone}:
+        return ""
+    return f" Classes known: {alone:,} alone{' on average' if devices > 1 else ''}, {with_fleet:,} with the fleet."
+
+
+def _notes(gain: Gain) -> Iterator[str]:
+    claims = gain.claims
+    if claims:
+        pictures = plural(max(each.pictures for each in claims.values()), "validation picture")
+        applies_to = APPLIES_TO.get(gain.held_back, "on similar pictures")
+        yield f"Compared {applies_to}, with {pictures} on {plural(gain.devices, 'device')}."
+    if gain.unhelped and gain.devices > 1:
+        yield f"The fleet does not raise the accuracy of {gain.unhelped:,} of these devices."
+    if gain.verdict is Verdict.NO_HELP and gain.classes_alone != gain.classes_with_fleet:
+        yield "Alone, a device has fewer classes to confuse, and cannot recognize the others."
+    if "fine_tuned" not in claims:
+        if Stage.FINE_TUNED in gain.stages:
+            yield "Fine-tuning has left no validation pictures here. Add pictures of another day or object."
+        return
+    if Stage.OWN_CLASSIFIER in gain.stages:
+        yield "The figure alone already benefits from the fleet's fine-tuned backbone."
+
+
+# --- classes ---
+
+
+def classes_view(session: JobSession, context: JobContext) -> ClassesView:
+    found = classes.standing(session, context)
+    named = classes.known(session)
+    listed = found if isinstance(found, ClassList) else named
+    doubts = classes.doubts(session, context)
+    if isinstance(found, str):
+        questions = [found[:1].upper() + found[1:]] if found else []
+    else:
+        asked = {row.id: found.question(row) for some in devices.in_portions(session) for row in some}
+        questions = [f"{name}: {question}" for name, question in asked.items() if question]
+    titles = listed.classes if listed else {}
+    pictures = _pictures(session, context) if context.job.strategy.classes_grow else None
+    return ClassesView(
+        names=list(titles.values()),
+        confirmed=listed is not None and listed.confirmed,
+        questions=questions,
+        grows=pictures is not None,
+        classes=[
+            ClassView(position=at, name=name, pictures=None if pictures is None else pictures[at])
+            for at, name in titles.items()
+        ],
+        doubts=[DoubtView(name=doubt.name, near=doubt.near, device=proposal.device) for proposal, doubt in doubts],
+    )
+
+
+def _pictures(session: JobSession, context: JobContext) -> Counter[int]:
+    """Count the pictures per class in the feature sums that the classifier is solved from."""
+    if context.job.helpers:
+        return masked_solve.pictures(session)
+    joined = classes.joined(session)
+    counts = Counter[int]()
+    if (newest := versions.newest(session)) is not None:
+        stored = [row.labels for row in stored_sums.learned_labels(session, newest.backbone)]
+        for labels in stored:
+            for label, pictures in labels.items():
+                counts[joined.get(int(label), int(label))] += pictures
+    return counts

@@ -1,0 +1,201 @@
+"""A device's state, budget and model, in a list and in detail."""
+
+import time
+from typing import Any, Final
+
+from pydantic import BaseModel, Field, computed_field
+
+from bitfleet.aggregator.api.views import Json
+from bitfleet.aggregator.api.views.energy import DayView
+from bitfleet.aggregator.api.views.members import DeviceAgentView
+from bitfleet.aggregator.api.views.models import GainView, RunningModel
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
+from bitfleet.aggregator.problems import Cause, Exclusion
+from bitfleet.common.number_formats import span
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.model.rungs import RungNamer
+from bitfleet.protocol.wire.messages import Status
+
+PAUSED_FOR_ENERGY: Final = "paused for energy"
+
+
+def limit_j(by_operator: float | None, stated: float) -> float | None:
+    """Return the budget in J/day, or None if unlimited. An operator's 0 means zero; a device's 0 means unlimited."""
+    value = (stated or MAINS_J_PER_DAY) if by_operator is None else by_operator
+    return None if value >= MAINS_J_PER_DAY else value
+
+
+class Receipt(BaseModel):
+    """Whether an update was accepted, and why not."""
+
+    task: str
+    round: int
+    accepted: bool
+    refusal: str = Field(description="stable code, empty when accepted")
+    reason: str
+    received_at: float
+
+
+class DeviceStatus(BaseModel):
+    """The health fields that all device lists share."""
+
+    offline_since: float = Field(default=0.0, description="0 while it is online, or was never connected")
+    sync_s: float = Field(default=0.0, description="how long it disconnects to sleep; 0 if it stays connected")
+    back_at: float = Field(
+        default=0.0, description="when it should connect again; 0 unless it sleeps and is not overdue"
+    )
+    last_update_at: float = Field(default=0.0, description="when its last update was accepted; 0 if none was")
+    versions_behind: int = Field(default=0, description="how many versions it lags behind its job's newest model")
+    model_precision: str = Field(default="", description="the rung or precision that it runs; empty if unknown")
+    moving_to: str = Field(default="", description="its `precision`, as long as it still runs another")
+    error: str = Field(default="", description="the last error that it reported; empty if none")
+    error_at: float = Field(default=0.0, description="when that error occurred; 0 if none")
+    budget_used: float | None = Field(default=None, description="a rate: 1 is exactly its budget")
+    planned_j_per_day: float | None = Field(default=None, description="the total of its planned day")
+    used_j_per_day: float | None = Field(default=None, description="the same by its account; null while unknown")
+    day_limit_j: float | None = Field(default=None, description="what both may amount to; null on mains power")
+    fixed_rung: str = Field(default="", description="set by an operator; empty if the fleet chooses")
+
+
+class DeviceView(DeviceStatus):
+    """One device in a list."""
+
+    id: str
+    display_name: str = Field(default="", description="empty if none is set")
+    group: str = Field(description="empty for none")
+    job: str = Field(description="the job that it trains for")
+    status: str
+    revoked: bool
+    quarantined: str = Field(description="why it is in quarantine; empty if it is not")
+    seen_at: float
+    joined_at: float
+    precision: str = Field(description="the rung or precision that was chosen for it")
+    reason: str = Field(description="why it got this precision")
+    budget_j_per_day: float | None = Field(
+        description="set by an operator; null uses the device's own, 0 allows no energy, 1e12 is mains"
+    )
+    budget: str = Field(default="", description="the budget that applies, such as '88 Wh for 30 days' or 'mains'")
+    above_idle_j_per_day: float | None = Field(default=None, description="what it leaves, if it is in watt-hours")
+    stated_j_per_day: float = Field(description="the device's own budget; 0 for mains power")
+    lifecycle: str = Field(description="the agent's state in its latest telemetry")
+    progress: float
+    note: str = Field(description="the agent's latest message to operators")
+    samples: int
+    trains: str = Field(description="everything, nothing, or only the classifier and why")
+    sent_bytes: int
+    received_bytes: int
+    model_version: int
+    not_asked: Exclusion | None = Field(default=None, description="why rounds exclude it; null if they do not")
+    leaf: str = Field(default="", description="its leaf aggregator, if a root lists it")
+    architecture: str = Field(default="", description="of its job's top rung; empty without a ladder")
+
+    @computed_field(description="the budget that applies, the operator's or the device's own; null for no limit")  # type: ignore[prop-decorator]
+    @property
+    def limit_j_per_day(self) -> float | None:
+        return self.above_idle_j_per_day or limit_j(self.budget_j_per_day, self.stated_j_per_day)
+
+
+class LogView(BaseModel):
+    """The last lines of a device's log."""
+
+    device: str
+    lines: list[str] = Field(description="oldest first, 200 at most; without tokens and passwords")
+
+
+class Quarantine(BaseModel):
+    """A device's quarantine and its causes."""
+
+    reason: str = Field(description="why it is in quarantine; empty while it is not")
+    since: float = Field(description="0 if it never was in quarantine")
+    until: float = Field(description="0 if only an operator can release it")
+    on_probation: bool = Field(description="its quarantine expired; one more cause within the window renews it")
+    causes: list[Cause] = Field(description="outliers, and rejected updates that no honest trainer sends; newest last")
+
+
+class DeviceDetail(DeviceView):
+    """All details of one device."""
+
+    public_key: str = Field(description="hex")
+    birth: dict[str, Any] = Field(description="its latest description of itself")
+    telemetry: dict[str, Any]
+    decision: dict[str, Any] = Field(description="the inputs to the choice of its precision")
+    reason_code: str = Field(default="", description="the kind of `reason`, such as best, awaits or nothing-fits")
+    notes: list[str] = Field(default=[], description="advice that follows `reason`, a sentence each")
+    day: DayView | None = Field(default=None, description="null until a precision is chosen")
+    feasible: bool = Field(description="whether it stays within its limits")
+    smallest_budget: str = Field(default="", description="the smallest that works, if its budget is smaller")
+    doubts: list[str] = Field(description="implausible measurements that are ignored, with reasons")
+    left_out: str = Field(default="", description="why its pictures are not used; empty if they are")
+    update_bytes: int = Field(description="total size of its accepted updates as sent")
+    update_fp32_bytes: int = Field(description="the same updates as 32-bit floats")
+    spent_in_a_day_mj: float = Field(description="energy in rounds that started in the last 24 hours")
+    training_budget_j_per_day: float | None = Field(
+        default=None, description="set by an operator; null uses the device's own limit"
+    )
+    stated_training_j_per_day: float = Field(default=0.0, description="the device's own limit; 0 for none")
+    trained_in_a_day_mj: float = Field(
+        default=0.0, description="energy for training, sending and receiving in the last 24 hours"
+    )
+    gain: GainView | None = Field(default=None, description="null without labelled pictures or a pretrained network")
+    network_advice: str = Field(default="", description="what another network would do for it, and how to move")
+    turns: str = Field(default="", description="which flips the job learns from, in words")
+    model: RunningModel | None = Field(default=None, description="what it runs; null without a ladder")
+    accuracy: str = Field(default="", description="of that model on this device and in the fleet, in words")
+    rung_accuracies: dict[str, ModelAccuracy] = Field(default={}, description="as in the ladder")
+    not_fine_tuning: str = Field(default="", description="why it was left out of fine-tuning; empty if it was not")
+    receipts: list[Receipt]
+    refusals: dict[str, int] = Field(description="number of rejections by stable code")
+    quarantine: Quarantine
+    agent: DeviceAgentView
+
+
+class Live(DeviceStatus):
+    """One device's line in the status."""
+
+    id: str
+    display_name: str = ""
+    status: str
+    lifecycle: str
+    is_saving_energy: bool = Field(default=False, description="whether it has paused its training for that")
+    task: str
+    progress: float
+    precision: str
+    not_asked: Exclusion | None = Field(default=None, description="why rounds exclude it; null if they do not")
+    gain: GainView | None = Field(default=None, description="as for one device; only for the first 200 devices")
+    not_fine_tuning: str = Field(default="", description="as for one device")
+
+
+def presence(device: Json) -> str:
+    """Format a device's status, including how long it has been offline."""
+    if back_at := device.get("back_at"):
+        return f"sleeping, back in {span(back_at - time.time())}" if back_at > time.time() else "sleeping, late"
+    since = device.get("offline_since")
+    return f"{device['status']} for {span(time.time() - since)}" if since else str(device["status"])
+
+
+def running(device: Json, named: RungNamer = str) -> str:
+    """Return `W8A8@224`, or `W8A8@224, moving to W4A4@96`."""
+    if device.get("moving_to"):
+        return f"{named(device['model_precision'])}, moving to {named(device['moving_to'])}"
+    return named(device["precision"])
+
+
+def doing(device: Json) -> str:
+    if device["status"] == Status.OFFLINE:
+        return ""
+    return PAUSED_FOR_ENERGY if device.get("is_saving_energy") else str(device["lifecycle"])
+
+
+def not_asked(exclusion: Json, now: float | None = None) -> str:
+    """Why rounds do not ask a device to train, since when, for how long, and what would change it."""
+    now = time.time() if now is None else now
+    times = [f"for {span(now - exclusion['since'])}"] if exclusion["since"] else []
+    times += [f"ends in {span(exclusion['until'] - now)}"] if exclusion["until"] > now else []
+    reason = exclusion["reason"] + (f" ({', '.join(times)})" if times else "")
+    return f"{reason}. To change this: {exclusion['remedy']}" if exclusion["remedy"] else f"{reason}."
+
+
+def not_fine_tuning(device: Json) -> str:
+    remedy = spell("training-budget", device["id"], "mains")
+    return f"{device['id']} was {device['not_fine_tuning']}. To change this: {remedy}"

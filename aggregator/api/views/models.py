@@ -1,0 +1,317 @@
+"""A job's models: their versions and accuracy, the ladder, what the fleet adds, and the classes."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Annotated, Self
+
+from pydantic import BaseModel, ConfigDict, Field, StrictBool, model_validator
+
+from bitfleet.aggregator.api.views import Json
+from bitfleet.aggregator.model_states import RungActivity
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner.rungs.reasons import Blocked
+from bitfleet.aggregator.planner.waits import Why
+from bitfleet.common.spelling import spell
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.gain import Verdict
+from bitfleet.protocol.model.rungs import RungNamer, with_pixels
+from bitfleet.protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
+
+TensorRow = tuple[str, list[int], str]
+
+
+def rung_namer(architecture: str | None) -> RungNamer:
+    """Without a network, the names stay as they are stored."""
+    return partial(with_pixels, network=networks.parse(architecture)) if architecture else str
+
+
+def rung_heading(has_rungs: object) -> str:
+    """A job that trains from scratch has only precisions."""
+    return "rung" if has_rungs else "precision"
+
+
+def short_accuracy(record: Json) -> str:
+    """Only a model without any error reads 100%."""
+    value = record["value"]
+    return "" if record.get("has_small_classes") else f"{min(value, 0.99) if value < 1 else 1:.0%}"
+
+
+# --- versions ---
+
+
+class ExportView(BaseModel):
+    """A checked ONNX file; fetch it as a blob by its digest."""
+
+    precision: str
+    name: str = Field(default="", description="for people: a rung always has its pixels, as in W8A8@224")
+    digest: str
+    model_bytes: int
+    accuracy: float | None = Field(description="of the integer model on the hold-out set")
+    pictures: int = Field(description="number of pictures on which it matched the integer reference")
+
+
+class NetworkTable(BaseModel):
+    """A network as data, for agents in other languages."""
+
+    architecture: str
+    digest: str = Field(description="SHA-256 of the layers, joined by line feeds")
+    layers: list[str]
+    shared: list[TensorRow] = Field(description="name, shape and role of tensors that all precisions share")
+    profiles: dict[str, list[TensorRow]] = Field(description="the others, by precision")
+
+
+class ClassAccuracyView(BaseModel):
+    """The accuracy on one class."""
+
+    name: str
+    pictures: int
+    right: int
+    taken_for: str = Field(description="the class that it is most often mistaken for; empty if none")
+    confused: int = Field(description="how often that mistake occurs")
+
+
+class EvaluationView(BaseModel):
+    """A version's accuracy on the devices' pictures, each tested with a classifier that had not seen it.
+
+    `right` of `pictures` are the devices' raw counts. `accuracy` and `range` are those of its `accuracy_record`.
+    """
+
+    version: int
+    devices: int = Field(description="number of devices that evaluated it")
+    pictures: int
+    right: int
+    classes: list[ClassAccuracyView] = Field(description="the worst first")
+    wanted: str = Field(description="the class that most needs more pictures; empty if none")
+    summary: str = Field(description="the accuracy as text")
+    confusions: str = Field(description="the most common mistakes as text; empty if none")
+    applies_to: str = Field(default="", description="such as `on other days`; empty if that is not known yet")
+    accuracy: float | None = Field(default=None, description="on test pictures, or whole days or objects")
+    range: tuple[float, float] | None = Field(default=None, description="holds that accuracy nine times out of ten")
+    new_site: float | None = Field(default=None, description="estimated for a device that the fleet does not know")
+    advice: str = Field(default="", description="which pictures it takes to know the accuracy; empty if none")
+
+
+class ModelView(BaseModel):
+    """A version of the global model."""
+
+    version: int
+    digest: str
+    made_at: float
+    rung: str = Field(default="", description="the lower rung that it belongs to; empty for the job's main model")
+    coverage: dict[str, int] = Field(default={}, description="the pictures behind the linear classifier, by class")
+    missing: dict[str, int] = Field(default={}, description="learned pictures that it lacks, by the absent device")
+    trained_in: list[int] = Field(default=[], description="the rounds that fine-tuned a pretrained network")
+    exports: list[ExportView]
+    evaluation: EvaluationView | None = Field(default=None, description="null if no device evaluated it")
+    accuracy_record: ModelAccuracy | None = Field(
+        default=None, description="null if not measured, or trained from scratch"
+    )
+    is_withheld: bool = Field(default=False, description="a forgotten device taught it, so you cannot download it")
+
+
+class LearningPoint(BaseModel):
+    """An evaluated ONNX file, with the fleet's total traffic and energy up to its version."""
+
+    version: int
+    made_at: float
+    precision: str
+    weight_bits: int
+    accuracy: float
+    model_bytes: int
+    update_bytes: int
+    update_fp32_bytes: int
+    energy_mj: float
+
+
+class RunningModel(BaseModel):
+    """A version that devices run."""
+
+    name: str = Field(examples=["ResNet18 W8A8@224"])
+    rung: str
+    version: int
+    fine_tuned: bool
+    devices: int = Field(description="number of devices that run this rung")
+    accuracy_record: ModelAccuracy | None = Field(description="null until it is measured")
+    fine_tuned_without: list[str] = Field(default=[], description="its devices whose pictures did not fine-tune it")
+
+
+def model_title(model: Json) -> str:
+    return model["name"] + (", fine-tuned" if model["fine_tuned"] else "")
+
+
+def model_accuracy(model: Json) -> str:
+    record = model["accuracy_record"]
+    return f"accuracy {record['text']}" if record else "accuracy not measured yet"
+
+
+# --- the ladder ---
+
+
+class RungView(BaseModel):
+    """A precision and an input size, with the newest version of it that devices have measured."""
+
+    precision: str
+    pixels: int = Field(description="width of the network's input")
+    version: int | None = Field(description="null until devices have measured it")
+    accuracy: float | None = Field(description="the value of `accuracy_record`")
+    accuracy_record: ModelAccuracy | None = None
+    pictures: int
+    trained: bool
+    model_labelled: int = Field(
+        default=0, description="pictures that the top rung has labelled for it; they are not part of the accuracy"
+    )
+    objection: str = Field(description="why no device may run it; empty if they may")
+    objection_code: Blocked | None = Field(default=None, description="the same as a code")
+    model_bytes: int | None
+    energy_mj: float | None = Field(
+        description="of one inference, as the median over the listed devices that have run it"
+    )
+    picture_mj: float | None = Field(default=None, description="the same for a whole picture, with reading it")
+    latency_ms: float | None = Field(default=None, description="of one inference, from the same devices")
+    source: str = Field(description="of the energy: measured, modelled or predicted")
+    devices: int = Field(description="number of devices that are assigned to it")
+    export_only: bool = Field(default=False, description="it was requested, but is not in the job's `precisions`")
+    activity: RungActivity | None = None
+
+    @property
+    def name(self) -> str:
+        return f"{self.precision.partition('@')[0]}@{self.pixels}"
+
+
+class RungRequest(BaseModel):
+    """What to do for a rung besides making it and keeping it up to date."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    train: StrictBool = False
+    once: StrictBool = Field(default=False, description="only make it, as for an export; other requests stay")
+
+
+class PlaceView(BaseModel):
+    """A device on its rung."""
+
+    device: str
+    precision: str
+    energy_mj: float = Field(description="of one inference")
+    budget_mj: float | None = Field(description="what its budget allows for one inference; null on mains power")
+    picture_mj: float = Field(default=0.0, description="of a whole picture, with reading it")
+    picture_budget_mj: float | None = Field(default=None, description="what its budget allows for that")
+
+
+class LadderView(BaseModel):
+    """The rungs from the top, and the first 50 devices. Both are empty if the job trains from scratch."""
+
+    rungs: list[RungView]
+    devices: list[PlaceView]
+    network: str = Field(default="", examples=["ResNet18"])
+    architecture: str = ""
+    turns: str = Field(default="", description="which flips the job learns from, in words")
+
+    def named(self, rung: str) -> str:
+        return rung_namer(self.architecture)(rung)
+
+
+def is_unused(rung: Json) -> bool:
+    """Whether nobody needs a rung of the ladder, and there is nothing to show of it."""
+    return rung["version"] is None and (rung.get("activity") or {}).get("code") == Why.UNUSED
+
+
+def unused_rungs(names: Sequence[str]) -> str:
+    return f"No device needs {', '.join(names)}. To get one anyway: '{spell('model request NAME')}'."
+
+
+def not_offered(objections: Mapping[str, str]) -> list[str]:
+    """Return one sentence for all rungs with the same objection."""
+    rungs = dict[str, list[str]]()
+    for rung, objection in objections.items():
+        rungs.setdefault(objection, []).append(rung)
+    return [f"Not offered: {', '.join(names)} ({objection})." for objection, names in rungs.items() if objection]
+
+
+# --- what the fleet adds ---
+
+
+class AccuracyView(BaseModel):
+    """An accuracy on validation pictures."""
+
+    accuracy: float
+    range: tuple[float, float] = Field(description="the 90 % confidence interval")
+    right: int
+    pictures: int
+
+
+class GainView(BaseModel):
+    """What a device or a whole fleet gains, on the same validation pictures. Unknown figures are null."""
+
+    alone: AccuracyView | None = Field(default=None, description="of a classifier from the device's own pictures")
+    fleet: AccuracyView | None = Field(default=None, description="of the fleet's classifier, before fine-tuning")
+    fine_tuned: AccuracyView | None = None
+    classes_alone: int | None = Field(default=None, description="the mean, for several devices")
+    classes_with_fleet: int | None = None
+    devices: int = Field(default=0, description="how many devices the figures come from")
+    proven: bool = Field(default=False, description="whether whole days or objects were used for validation")
+    points: int | None = Field(default=None, description="the last figure minus `alone`, in percentage points")
+    verdict: Verdict
+    summary: str = Field(description="the verdict in words")
+    notes: list[str] = Field(default=[], description="how the figures were measured, and why any are missing")
+
+
+# --- classes ---
+
+
+class ClassView(BaseModel):
+    """A class of a job."""
+
+    position: int = Field(description="index of its network output")
+    name: str
+    pictures: int | None = Field(description="number used to fit the linear classifier; null if it is trained")
+
+
+class DoubtView(BaseModel):
+    """A class name on a device that was not added automatically."""
+
+    name: str
+    near: str = Field(description="the class with a similar name; empty if there is another reason")
+    device: str = Field(description="a device that uses the name")
+
+
+class ClassesView(BaseModel):
+    """The names of a job's classes."""
+
+    names: list[str] = Field(description="in the order of the network's outputs; empty while they are not known")
+    confirmed: bool = Field(description="an operator set the names; numeric labels are positions")
+    questions: list[str] = Field(description="open questions about the list or a device's class names")
+    grows: bool = Field(description="whether new classes are added automatically")
+    classes: list[ClassView]
+    doubts: list[DoubtView] = Field(description="names that need an operator's decision, if the list grows")
+
+
+ClassName = Annotated[str, Field(max_length=MAX_CLASS_NAME)]
+
+
+class ClassesRequest(BaseModel):
+    """All class names in the order of the network's outputs, or a decision about one name.
+
+    Decisions apply only to jobs that add classes automatically. `same_as` merges `name` into another class, and
+    `new_name` renames it. With `remove`, the fleet no longer learns it. Otherwise `name` becomes a separate class.
+    """
+
+    model_config = ConfigDict(
+        json_schema_extra={
+            "anyOf": [
+                {"required": ["names"], "properties": {"names": {"minItems": 2}}},
+                {"required": ["name"], "properties": {"name": {"minLength": 1}}},
+            ]
+        }
+    )
+    names: list[ClassName] = Field(default=[], max_length=MAX_CLASSES)
+    name: ClassName = ""
+    same_as: ClassName = ""
+    new_name: ClassName = ""
+    remove: bool = False
+
+    @model_validator(mode="after")
+    def _not_empty(self) -> Self:
+        if not self.name and len(self.names) < 2:
+            raise ValueError("expected at least two names, or a decision about one")
+        return self
