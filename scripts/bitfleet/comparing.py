@@ -167,10 +167,34 @@ def _own_systems(own: Mapping[str, Mapping[str, object]]) -> Iterator[System]:
         yield System(name, options)
 
 
+def _preset_named(name: str) -> Preset:
+    if name not in PRESETS:
+        raise SimulationError(f"preset {name!r}: expected some of {', '.join(PRESETS)}")
+    return PRESETS[name]
+
+
 def _samples(folder: Path) -> Path:
     with temporary_folder() as temporary:
         write_samples(temporary / "digits")
         return Path(copytree(temporary / "digits", folder / "samples" / "digits", dirs_exist_ok=True))  # to resume
+
+
+def _title(setup: Setup) -> str:
+    deal = gather(setup)
+    pictures = (
+        f"{sum(map(len, deal.parts)):,} pictures on {plural(setup.devices, 'device')}, {len(deal.test):,} to test"
+    )
+    pixels = networks.parse(setup.network).input_shape[-1]
+    network = f"pretrained, {pixels} pixels" if setup.start else f"from scratch, {setup.network}"
+    return f"{Path(setup.data).name}: {pictures}; {network}"
+
+
+def chance_note(rows: Sequence[SystemResult], labels_N: Labels) -> str:
+    """Warn if no system beats the most common class of the test pictures by two standard errors. Otherwise empty."""
+    chance = float(np.bincount(labels_N).max() / len(labels_N))
+    if max(row.accuracy for row in rows) > chance + 2 * sqrt(chance * (1 - chance) / len(labels_N)):
+        return ""
+    return f"no system is clearly better than guessing ({chance:.0%}): use more pictures, or more rounds from scratch"
 
 
 def _is_from_scratch(shared: Mapping[str, Any], *, scratch: bool) -> bool:
@@ -182,12 +206,15 @@ def _is_from_scratch(shared: Mapping[str, Any], *, scratch: bool) -> bool:
     return not is_pretrained
 
 
+# --- Pretrained fleets ---
+
+
 def pretrained_systems(presets: Sequence[str], precisions: Sequence[Precision]) -> Iterator[System]:
     """Yield plain averaging, the defaults and the presets. `precisions` replaces those of presets that quantize."""
     yield System(PLAIN, {"recipe": "fp32", "downlink": "fp32"})
     yield System(DEFAULT, {})
     for name in dict.fromkeys(presets):
-        if not (preset := preset_of(name)).precisions:
+        if not (preset := _preset_named(name)).precisions:
             yield System(name, {"preset": name})
             continue
         yield from (System(name, {"preset": name, "precision": each}) for each in trainings_of(preset, precisions))
@@ -207,6 +234,36 @@ def _pretrained(
             options.setdefault("size", PIXELS)
         systems.append(System(system.name, options))
     return systems
+
+
+# --- From scratch ---
+
+
+def network_for(data: StrPath, width: float, side: int | None, partition: str = "") -> str:
+    """Return a ResNet18 for the classes of a data set, and for the usual size and colours of its pictures."""
+    sources = sources_of(str(data), partition)
+    side = side or int(np.clip(np.median([each for source in sources for each in some_sides(source)] or SIDES), *SIDES))
+    channels = 3 if any(map(has_colour, sources)) else 1
+    classes = class_count(str(data), partition, (channels, side, side))
+    if classes < 2:
+        raise SimulationError(f"{data}: only one class: expected at least two")
+    stem = "3x3" if side <= SMALL_STEM else "7x7"
+    return networks.parse(f"resnet18:width={width:g},stem={stem},input={channels}x{side}x{side},classes={classes}").spec
+
+
+def scratch_systems(network: str, presets: Sequence[str], precisions: Sequence[Precision]) -> Iterator[System]:
+    """Yield plain averaging and the presets. `precisions` replaces those of presets that quantize."""
+    yield System(PLAIN, {"downlink": "fp32"})
+    for name in dict.fromkeys(presets):
+        preset = _preset_named(name)
+        wanted = precisions or preset.precisions
+        if not preset.learns_steps:
+            yield System(name, {"preset": name})
+        elif len(preset.precisions) > 1:  # one model for all of them
+            nested = f"{network.removesuffix(',codes=nested')},codes=nested"
+            yield System(name, {"preset": name, "precision": join(wanted), "network": nested})
+        else:
+            yield from (System(name, {"preset": name, "precision": str(each)}) for each in wanted)
 
 
 def _from_scratch(
@@ -250,54 +307,3 @@ def _scratch_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
         "epochs": FromScratch.epochs,
         "learning_rate": FromScratch.learning_rate,
     }
-
-
-def network_for(data: StrPath, width: float, side: int | None, partition: str = "") -> str:
-    """Return a ResNet18 for the classes of a data set, and for the usual size and colours of its pictures."""
-    sources = sources_of(str(data), partition)
-    side = side or int(np.clip(np.median([each for source in sources for each in some_sides(source)] or SIDES), *SIDES))
-    channels = 3 if any(map(has_colour, sources)) else 1
-    classes = class_count(str(data), partition, (channels, side, side))
-    if classes < 2:
-        raise SimulationError(f"{data}: only one class: expected at least two")
-    stem = "3x3" if side <= SMALL_STEM else "7x7"
-    return networks.parse(f"resnet18:width={width:g},stem={stem},input={channels}x{side}x{side},classes={classes}").spec
-
-
-def preset_of(name: str) -> Preset:
-    if name not in PRESETS:
-        raise SimulationError(f"preset {name!r}: expected some of {', '.join(PRESETS)}")
-    return PRESETS[name]
-
-
-def scratch_systems(network: str, presets: Sequence[str], precisions: Sequence[Precision]) -> Iterator[System]:
-    """Yield plain averaging and the presets. `precisions` replaces those of presets that quantize."""
-    yield System(PLAIN, {"downlink": "fp32"})
-    for name in dict.fromkeys(presets):
-        preset = preset_of(name)
-        wanted = precisions or preset.precisions
-        if not preset.learns_steps:
-            yield System(name, {"preset": name})
-        elif len(preset.precisions) > 1:  # one model for all of them
-            nested = f"{network.removesuffix(',codes=nested')},codes=nested"
-            yield System(name, {"preset": name, "precision": join(wanted), "network": nested})
-        else:
-            yield from (System(name, {"preset": name, "precision": str(each)}) for each in wanted)
-
-
-def chance_note(rows: Sequence[SystemResult], labels_N: Labels) -> str:
-    """Warn if no system beats the most common class of the test pictures by two standard errors. Otherwise empty."""
-    chance = float(np.bincount(labels_N).max() / len(labels_N))
-    if max(row.accuracy for row in rows) > chance + 2 * sqrt(chance * (1 - chance) / len(labels_N)):
-        return ""
-    return f"no system is clearly better than guessing ({chance:.0%}): use more pictures, or more rounds from scratch"
-
-
-def _title(setup: Setup) -> str:
-    deal = gather(setup)
-    pictures = (
-        f"{sum(map(len, deal.parts)):,} pictures on {plural(setup.devices, 'device')}, {len(deal.test):,} to test"
-    )
-    pixels = networks.parse(setup.network).input_shape[-1]
-    network = f"pretrained, {pixels} pixels" if setup.start else f"from scratch, {setup.network}"
-    return f"{Path(setup.data).name}: {pictures}; {network}"

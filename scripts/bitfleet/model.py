@@ -50,27 +50,6 @@ if TYPE_CHECKING:
     from bitfleet.torch_module import TorchClassifier
 
 
-def as_torch_module(
-    onnx: bytes, network: Architecture, *, folded: bool = True
-) -> "TorchClassifier | UnfoldedClassifier":
-    if network.is_frozen:
-        raise Error(f"{network_title(network)} has no PyTorch module: expected ResNet18 or MobileNetV2")
-    try:
-        from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier  # noqa: PLC0415
-        from bitfleet.export.describe import read_class_names  # noqa: PLC0415
-        from bitfleet.export.read_back import read_back  # noqa: PLC0415 (the extra `edge` has no ONNX)
-        from bitfleet.torch_module import TorchClassifier  # noqa: PLC0415 (PyTorch is optional)
-    except ModuleNotFoundError as error:
-        raise Error(lacking(error, "to_torch", "export") or str(error)) from error
-    with as_error():
-        exported = read_back(onnx)
-        names = read_class_names(exported.facts) or tuple(map(str, range(network.classes)))
-    weights = exported.weights
-    unused = ("",) * (network.classes - len(names))
-    module_type = TorchClassifier if folded else UnfoldedClassifier
-    return module_type(weights.architecture, weights.precision, weights.tensors, names + unused).eval()
-
-
 StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | bytes | bytearray | Image.Image | npt.NDArray[Any]
 OnProgress: TypeAlias = Callable[[str, float | None], object]
@@ -484,6 +463,27 @@ def _from_record(record: Mapping[str, Any]) -> Accuracy:
     if record.get("predicts_new_pictures"):
         return Accuracy(value, None, text, "")
     return Accuracy(None, None, text, "", on_similar=None if record.get("has_small_classes") else value)
+
+
+def as_torch_module(
+    onnx: bytes, network: Architecture, *, folded: bool = True
+) -> "TorchClassifier | UnfoldedClassifier":
+    if network.is_frozen:
+        raise Error(f"{network_title(network)} has no PyTorch module: expected ResNet18 or MobileNetV2")
+    try:
+        from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier  # noqa: PLC0415
+        from bitfleet.export.describe import read_class_names  # noqa: PLC0415
+        from bitfleet.export.read_back import read_back  # noqa: PLC0415 (the extra `edge` has no ONNX)
+        from bitfleet.torch_module import TorchClassifier  # noqa: PLC0415 (PyTorch is optional)
+    except ModuleNotFoundError as error:
+        raise Error(lacking(error, "to_torch", "export") or str(error)) from error
+    with as_error():
+        exported = read_back(onnx)
+        names = read_class_names(exported.facts) or tuple(map(str, range(network.classes)))
+    weights = exported.weights
+    unused = ("",) * (network.classes - len(names))
+    module_type = TorchClassifier if folded else UnfoldedClassifier
+    return module_type(weights.architecture, weights.precision, weights.tensors, names + unused).eval()
 
 
 def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) -> Exported:

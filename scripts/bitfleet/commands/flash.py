@@ -198,7 +198,7 @@ def card(
     target = disk and _checked(image, disk)
     draft = who.draft()
     flash_options.warn_of_budget(draft.settings)
-    with pictures.packed(data, draft) as packed:
+    with pictures.packed_pictures(data, draft) as packed:
         if packed.left_out:
             left_out = counted(packed.left_out, "file", "left off the card, which the agent does not need")
             say(f"{data}: {left_out}", label="note", stderr=True)
@@ -207,7 +207,7 @@ def card(
 
         def fill(boot: BootPartition, file: BootFile = draft) -> None:
             pi.prepare_pi_os(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
-            write_identity(boot, pictures.put(boot, packed.archive, file))
+            write_identity(boot, pictures.put_pictures(boot, packed.archive, file))
 
         if target is None:
             _rehearse_mounted(image, fill)
@@ -393,7 +393,7 @@ def _rehearse_mounted(folder: Path, fill: Callable[[BootPartition], None]) -> No
         before_bytes = _size_bytes(scratch)
         fill(find(scratch))
         lacking_bytes = _size_bytes(scratch) - before_bytes - shutil.disk_usage(folder).free
-        if (scratch / pictures.FILE).exists():
+        if (scratch / pictures.PICTURES_FILE).exists():
             pictures.require_room(lacking_bytes)
     if lacking_bytes > 0:
         raise FlashError(f"{folder}: the boot partition is {ceil(lacking_bytes / 1e6)} MB too small for the agent")

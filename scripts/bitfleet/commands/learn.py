@@ -35,97 +35,6 @@ from bitfleet.protocol.costs.boards import SHORT_NAMES
 from bitfleet.protocol.costs.cost_model import as_range, daily_j
 from bitfleet.protocol.operators.mending import mended
 
-
-def _offer_search(model: Model, source: Path, pictures: int, options: Mapping[str, object]) -> bool:
-    """Return whether a user at a terminal wants the search now. Otherwise print its command, with these options."""
-    if is_frozen(model.network):
-        return False
-    names = networks_to_try(None, options["network"] or options["start"])
-    minutes = min(USUAL_MINUTES, ceil(SearchCosts(model, pictures).remaining_s(names, names) / 60))
-    cost = f"about {minutes:g} min"
-    if megabytes := sum(map(download_mb, names)):
-        cost += f", and a download of {megabytes} MB"
-    with suppress(typer.Abort):
-        if _has_user() and typer.confirm(f"Look for a more accurate model? It takes {cost}."):
-            return True
-    words = [str(source), "--best"]
-    for name, value in options.items():
-        if value is not None:
-            words += [f"--{name.replace('_', '-')}", str(value)]
-    say(f"{spell('learn')} {shlex.join(words)}", label=f"for a better model ({cost}; includes --train)")
-    return False
-
-
-def _has_user() -> bool:
-    """A job in the background would be stopped by a question."""
-    try:
-        return sys.stdout.isatty() and os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:
-        return False
-
-
-def _table_of_networks(model: Model) -> Table:
-    is_predicted = model.networks[0].cost.energy_source == PREDICTED
-    table = Table("network", "rung", "validation", "ms, predicted" if is_predicted else "ms", "MB", "")
-    for result in model.networks:
-        table.add_row(
-            result.title,
-            result.name,
-            "" if result.validation is None else f"{result.validation:.0%}",
-            as_range(result.cost.latency_ms, result.cost.up_to),
-            f"{result.size_bytes / 1e6:,.1f}",
-            "chosen" * result.chosen,
-        )
-    return table
-
-
-def _serve_line(file: Path, pictures: Path, *, has_test_pictures: bool) -> str:
-    """The fleet needs the pictures too, because a file cannot learn new labels without forgetting its own."""
-    words = ["--start", str(file), "--data", str(pictures)]
-    if has_test_pictures:
-        words += ["--holdout", str(pictures)]
-    return f"{spell('serve')} {shlex.join(words)}"
-
-
-class ModelFile:
-    """Takes a search's best model so far, unless it has a better one of the same pictures from another call."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._folder = path.resolve().parent
-        self._written: dict[str, str] | None = None
-
-    def offer(self, model: Model) -> bool:
-        """Return whether the model was written."""
-        facts = facts_in(model._onnx)  # noqa: SLF001
-        with locked_folder(self._folder):  # so that no other search writes between the check and the write
-            present = exported_facts(self._path)
-            if present != self._written and _is_as_good(LearnedFrom.parse(present), LearnedFrom.parse(facts)):
-                return False
-            self._write(model)
-        return True
-
-    def replace(self, model: Model) -> None:
-        with locked_folder(self._folder):
-            self._write(model)
-
-    def _write(self, model: Model) -> None:
-        onnx = model._onnx  # noqa: SLF001
-        present = exported_facts(self._path)
-        is_draft = present == self._written
-        with as_error(), open_output(self._path, ONNX, notify=say_note, keeps_earlier=not is_draft) as file:
-            file.write(mended(onnx))
-        self._written = facts_in(onnx)
-        for loss in describe_losses(f"the earlier {self._path}", present, model.classes, count_pictures(self._written)):
-            say(loss, label="warning", style="yellow", stderr=True)
-
-
-def _is_as_good(present: LearnedFrom | None, new: LearnedFrom | None) -> bool:
-    if present is None or new is None or present.digest != new.digest or present.validation is None:
-        return False
-    return present.validation >= (new.validation or 0.0)
-
-
 SUSPECTS_SHOWN: Final = 10
 
 
@@ -194,7 +103,7 @@ def learn(
 
         bitfleet learn ~/pictures --max-ms 5 --train --out small.onnx
     """
-    file = _checked(out)
+    file = _checked_output(out)
     check_output("--report", report, HTML)
     with as_error():
         own = OwnModel.at(start)
@@ -238,12 +147,49 @@ def learn(
             make_model(best=True)
 
 
-def _require_nothing_lost(file: Path, start: OwnModel | None, source: LabelledPictures) -> None:
-    """Do not replace the start with a model that knows less."""
-    if start is None or not file.exists() or not file.samefile(start.path):
-        return
-    if loss := next(describe_losses(start.path, start.facts, source.class_names, len(source.pictures)), ""):
-        raise Error(f"{loss}: add its pictures to the folder, or write another file with --out")
+@contextmanager
+def _reporting() -> Iterator[OnProgress]:
+    with warnings_shown(), status_line(console(stderr=True), "looking at the pictures") as progress:
+        yield progress
+
+
+def _offer_search(model: Model, source: Path, pictures: int, options: Mapping[str, object]) -> bool:
+    """Return whether a user at a terminal wants the search now. Otherwise print its command, with these options."""
+    if is_frozen(model.network):
+        return False
+    names = networks_to_try(None, options["network"] or options["start"])
+    minutes = min(USUAL_MINUTES, ceil(SearchCosts(model, pictures).remaining_s(names, names) / 60))
+    cost = f"about {minutes:g} min"
+    if megabytes := sum(map(download_mb, names)):
+        cost += f", and a download of {megabytes} MB"
+    with suppress(typer.Abort):
+        if _has_user() and typer.confirm(f"Look for a more accurate model? It takes {cost}."):
+            return True
+    words = [str(source), "--best"]
+    for name, value in options.items():
+        if value is not None:
+            words += [f"--{name.replace('_', '-')}", str(value)]
+    say(f"{spell('learn')} {shlex.join(words)}", label=f"for a better model ({cost}; includes --train)")
+    return False
+
+
+def _has_user() -> bool:
+    """A job in the background would be stopped by a question."""
+    try:
+        return sys.stdout.isatty() and os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:
+        return False
+
+
+def _serve_line(file: Path, pictures: Path, *, has_test_pictures: bool) -> str:
+    """The fleet needs the pictures too, because a file cannot learn new labels without forgetting its own."""
+    words = ["--start", str(file), "--data", str(pictures)]
+    if has_test_pictures:
+        words += ["--holdout", str(pictures)]
+    return f"{spell('serve')} {shlex.join(words)}"
+
+
+# --- What it prints ---
 
 
 def _print_kept(model: Model, file: Path, *, as_json: bool) -> None:
@@ -251,16 +197,6 @@ def _print_kept(model: Model, file: Path, *, as_json: bool) -> None:
         _print_json(model, file, {})
     else:
         say(str(model.accuracy), label=str(file))
-
-
-def _write_files(model: Model, file: Path, report: Path | None) -> dict[str, str]:
-    """Return the files of the other rungs."""
-    others = {name: str(file.with_stem(f"{file.stem}-{name}")) for name in model.others}
-    for name, other in model.others.items():
-        ModelFile(Path(others[name])).replace(other)
-    if report:
-        model.report(report)
-    return others
 
 
 def _print_json(model: Model, file: Path, others: Mapping[str, str]) -> None:
@@ -313,19 +249,19 @@ def _table_of_suspects(model: Model) -> Table:
     return table
 
 
-def _checked(out: Path | None) -> Path:
-    """Return the file to write, after checking what would otherwise fail only at the end."""
-    file = out or LEARNED
-    check_output("--out", file, ONNX)
-    if out is None and file.exists() and f"{PREFIX}architecture".encode() not in file.read_bytes():
-        raise Error(f"{file} exists, and bitfleet did not write it: choose the file with --out")
-    return file
-
-
-@contextmanager
-def _reporting() -> Iterator[OnProgress]:
-    with warnings_shown(), status_line(console(stderr=True), "looking at the pictures") as progress:
-        yield progress
+def _table_of_networks(model: Model) -> Table:
+    is_predicted = model.networks[0].cost.energy_source == PREDICTED
+    table = Table("network", "rung", "validation", "ms, predicted" if is_predicted else "ms", "MB", "")
+    for result in model.networks:
+        table.add_row(
+            result.title,
+            result.name,
+            "" if result.validation is None else f"{result.validation:.0%}",
+            as_range(result.cost.latency_ms, result.cost.up_to),
+            f"{result.size_bytes / 1e6:,.1f}",
+            "chosen" * result.chosen,
+        )
+    return table
 
 
 def _table_of_rungs(model: Model, inferences: int) -> Table:
@@ -363,3 +299,72 @@ def _table_of_whole_pictures(model: Model, inferences: int) -> Table:
             as_range(daily_j(cost.energy_mj, inferences), cost.up_to, plus=daily_j(reading.energy_mj, inferences)),
         )
     return table
+
+
+# --- The model's file, which is also written during a search ---
+
+
+def _checked_output(out: Path | None) -> Path:
+    """Return the file to write, after checking what would otherwise fail only at the end."""
+    file = out or LEARNED
+    check_output("--out", file, ONNX)
+    if out is None and file.exists() and f"{PREFIX}architecture".encode() not in file.read_bytes():
+        raise Error(f"{file} exists, and bitfleet did not write it: choose the file with --out")
+    return file
+
+
+def _require_nothing_lost(file: Path, start: OwnModel | None, source: LabelledPictures) -> None:
+    """Do not replace the start with a model that knows less."""
+    if start is None or not file.exists() or not file.samefile(start.path):
+        return
+    if loss := next(describe_losses(start.path, start.facts, source.class_names, len(source.pictures)), ""):
+        raise Error(f"{loss}: add its pictures to the folder, or write another file with --out")
+
+
+def _write_files(model: Model, file: Path, report: Path | None) -> dict[str, str]:
+    """Return the files of the other rungs."""
+    others = {name: str(file.with_stem(f"{file.stem}-{name}")) for name in model.others}
+    for name, other in model.others.items():
+        ModelFile(Path(others[name])).replace(other)
+    if report:
+        model.report(report)
+    return others
+
+
+class ModelFile:
+    """Takes a search's best model so far, unless it has a better one of the same pictures from another call."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._folder = path.resolve().parent
+        self._written: dict[str, str] | None = None
+
+    def offer(self, model: Model) -> bool:
+        """Return whether the model was written."""
+        facts = facts_in(model._onnx)  # noqa: SLF001
+        with locked_folder(self._folder):  # so that no other search writes between the check and the write
+            present = exported_facts(self._path)
+            if present != self._written and _is_as_good(LearnedFrom.parse(present), LearnedFrom.parse(facts)):
+                return False
+            self._write(model)
+        return True
+
+    def replace(self, model: Model) -> None:
+        with locked_folder(self._folder):
+            self._write(model)
+
+    def _write(self, model: Model) -> None:
+        onnx = model._onnx  # noqa: SLF001
+        present = exported_facts(self._path)
+        is_draft = present == self._written
+        with as_error(), open_output(self._path, ONNX, notify=say_note, keeps_earlier=not is_draft) as file:
+            file.write(mended(onnx))
+        self._written = facts_in(onnx)
+        for loss in describe_losses(f"the earlier {self._path}", present, model.classes, count_pictures(self._written)):
+            say(loss, label="warning", style="yellow", stderr=True)
+
+
+def _is_as_good(present: LearnedFrom | None, new: LearnedFrom | None) -> bool:
+    if present is None or new is None or present.digest != new.digest or present.validation is None:
+        return False
+    return present.validation >= (new.validation or 0.0)

@@ -5,32 +5,10 @@ from typing import Any, Final, NamedTuple
 
 from bitfleet.common.spelling import places
 
-RESEARCH: Final = "For research"
-
-_RESEARCH_VERBS: Final[Mapping[str, str]] = {
-    "model": "check build slice nested adopt calibrate mixed",
-    "job": "privacy",
-    "agent": "codecs",
-}
-_RESEARCH_OPTIONS: Final[Mapping[str, str]] = {
-    "serve": "architecture classifier preset method recipe downlink rates rounds epochs learning_rate",
-    "demo": "scratch rounds width precisions alpha",
-}
-
-
-def set_research_apart(name: str, command: Any) -> None:
-    """Move the verbs or options of Click's command `name` into their section."""
-    for verb in _RESEARCH_VERBS.get(name, "").split():
-        if verb in command.commands:  # only the verb that was typed is loaded
-            command.commands[verb].rich_help_panel = RESEARCH
-    for option in command.params:
-        if option.name in _RESEARCH_OPTIONS.get(name, "").split():
-            option.rich_help_panel = RESEARCH
-
-
 HERE: Final = "On this machine"
 FLEET: Final = "A fleet"
 MORE: Final = "More commands"
+RESEARCH: Final = "For research"
 
 
 class Entry(NamedTuple):
@@ -143,3 +121,27 @@ def with_noun(arguments: list[str]) -> list[str]:
         case [verb, *rest] if verb not in COMMANDS and verb not in _NEED_A_NOUN and places(verb):
             return [*places(verb)[0].split(), *rest]
     return arguments
+
+
+# --- What a default fleet never needs ---
+# `--help` lists these verbs and options last, in their own section.
+
+_RESEARCH_VERBS: Final[Mapping[str, str]] = {
+    "model": "check build slice nested adopt calibrate mixed",
+    "job": "privacy",
+    "agent": "codecs",
+}
+_RESEARCH_OPTIONS: Final[Mapping[str, str]] = {
+    "serve": "architecture classifier preset method recipe downlink rates rounds epochs learning_rate",
+    "demo": "scratch rounds width precisions alpha",
+}
+
+
+def set_research_apart(name: str, command: Any) -> None:
+    """Move the verbs or options of Click's command `name` into their section."""
+    for verb in _RESEARCH_VERBS.get(name, "").split():
+        if verb in command.commands:  # only the verb that was typed is loaded
+            command.commands[verb].rich_help_panel = RESEARCH
+    for option in command.params:
+        if option.name in _RESEARCH_OPTIONS.get(name, "").split():
+            option.rich_help_panel = RESEARCH

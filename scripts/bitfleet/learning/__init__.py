@@ -43,31 +43,6 @@ from bitfleet.selection import Splits, open_splits
 from bitfleet.simulation.local.in_process import BIRTH
 from bitfleet.simulation.local.steps import Steps
 
-# --- Going on from a model that bitfleet wrote ---
-# The fleet takes its backbone, and solves the classifier again.
-
-
-def _rung_of_start(start: OwnModel) -> str | None:
-    """Return the rung that computes the file's features exactly, unless that is the top one."""
-    rung = str(start.precision)
-    return rung if rung in start.rungs[1:] else None
-
-
-def _require_usable_start(start: OwnModel, network: str | None, *, train: bool) -> None:
-    """Raise Error if the user has named another network than the file's, or asks for training that is impossible."""
-    if train and start.network.is_frozen:
-        raise Error(f"{network_title(start.network)} cannot be fine-tuned: leave out train")
-    if network not in {None, network_name(start.network)}:
-        raise Error(f"{start.path} holds a {network_title(start.network)}, not {network}: leave out the network")
-
-
-def _warn_of_start(start: OwnModel, birth: Birth, steps: Steps, *, compares: bool) -> None:
-    for loss in describe_losses(start.path, start.facts, birth.classes, birth.samples):
-        steps.warn(loss)
-    if compares and start.is_fine_tuned:
-        steps.warn(f"{start.path} may have learned from these pictures, so validation accuracies are upper bounds")
-
-
 log = logging.getLogger("bitfleet")
 
 
@@ -155,7 +130,7 @@ def learn(
             rung = rung if rung or budget or max_ms else _rung_of_start(own)
         files = source.pictures.paths if isinstance(source.pictures, StoredFiles) else ()
         request = Request(data, _test_split(data, classes), replace(birth, classes=classes), board, rung, files=files)
-        fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack, classes)
+        fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack)
         if best:
             search = Search(fleets, minutes or USUAL_MINUTES, on_model or (lambda _: None))
             return search.run(networks_to_try(named, start))
@@ -251,3 +226,28 @@ def _test_split(data: Path, classes: tuple[str, ...]) -> Splits | None:
         log.warning("the test pictures are not used: %s", error)
         return None
     return splits if splits.training else None
+
+
+# --- Going on from a model that bitfleet wrote ---
+# The fleet takes its backbone, and solves the classifier again.
+
+
+def _rung_of_start(start: OwnModel) -> str | None:
+    """Return the rung that computes the file's features exactly, unless that is the top one."""
+    rung = str(start.precision)
+    return rung if rung in start.rungs[1:] else None
+
+
+def _require_usable_start(start: OwnModel, network: str | None, *, train: bool) -> None:
+    """Raise Error if the user has named another network than the file's, or asks for training that is impossible."""
+    if train and start.network.is_frozen:
+        raise Error(f"{network_title(start.network)} cannot be fine-tuned: leave out train")
+    if network not in {None, network_name(start.network)}:
+        raise Error(f"{start.path} holds a {network_title(start.network)}, not {network}: leave out the network")
+
+
+def _warn_of_start(start: OwnModel, birth: Birth, steps: Steps, *, compares: bool) -> None:
+    for loss in describe_losses(start.path, start.facts, birth.classes, birth.samples):
+        steps.warn(loss)
+    if compares and start.is_fine_tuned:
+        steps.warn(f"{start.path} may have learned from these pictures, so validation accuracies are upper bounds")

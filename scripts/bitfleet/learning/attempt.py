@@ -35,54 +35,6 @@ from bitfleet.selection import Splits
 from bitfleet.simulation.local.in_process import Aggregator, fleet_folder, fleet_settings
 from bitfleet.simulation.local.steps import Steps
 
-SEARCH_SIGMAS: Final = 1.0
-"""The standard errors by which a slower model must lead in `learn --best`. From L. Breiman et al., "Classification and
-Regression Trees", 1984, section 3.4.3."""
-WITHIN_LIMIT_SIGMAS: Final = 0.0
-"""The same for `learn` with a limit. All of its models are fast enough, so any lead counts."""
-OUT_OF_REACH: Final = 2 / 3
-"""A frozen network with this share of the others' mistakes knows things that fine-tuning would not teach them."""
-
-
-def choose_result(results: Sequence[NetworkResult], pictures: int, sigmas: float = SEARCH_SIGMAS) -> NetworkResult:
-    """Return the fastest of those within `sigmas` standard errors of the most accurate.
-
-    A rung that was fine-tuned replaces its pretrained form, because the fleet's release check has compared the two
-    more finely.
-    """
-    tuned = {(result.network, result.rung) for result in results if result.fine_tuned}
-    candidates = [result for result in results if result.fine_tuned or (result.network, result.rung) not in tuned]
-    best = max(map(_accuracy, candidates))
-    equals = (
-        result
-        for result in candidates
-        if not Difference.of_accuracies(best, _accuracy(result), pictures).is_loss(sigmas)
-    )
-    return min(equals, key=lambda result: result.cost.latency_ms)
-
-
-def worth_fine_tuning(results: Sequence[NetworkResult], pictures: int) -> NetworkResult | None:
-    """Return the network that trains fastest, unless fine-tuning is unlikely to change the choice."""
-    trainable = [result for result in results if not is_frozen(result.network)]
-    if not trainable or min(map(_error_rate, trainable)) == 0:
-        return None
-    leader = choose_result(results, pictures)
-    if is_frozen(leader.network) and _error_rate(leader) <= OUT_OF_REACH * min(map(_error_rate, trainable)):
-        return None
-    return min(trainable, key=lambda result: result.size_bytes)
-
-
-def is_frozen(network: str) -> bool:
-    return network in PRETRAINED and PRETRAINED[network].is_frozen
-
-
-def _accuracy(result: NetworkResult) -> float:
-    return result.validation or 0.0
-
-
-def _error_rate(result: NetworkResult) -> float:
-    return 1 - _accuracy(result)
-
 
 @dataclass(frozen=True)
 class Request:
@@ -162,6 +114,36 @@ class Attempt:
         return model
 
 
+@dataclass(frozen=True)
+class LocalFleets:
+    """Starts fleets of one device, which stay open as long as `stack`. `flips` is None for the network's default."""
+
+    request: Request
+    start: Path | None
+    flips: str | None
+    steps: Steps
+    stack: ExitStack
+
+    def attempt(self, network: str | None, most_pixels: float = 0, **job: object) -> Attempt:
+        """Make a model with a network, by default without fine-tuning. Raises NoFit, StartError or Error."""
+        self.steps.begin("loading the pretrained network")
+        classes = self.request.birth.classes
+        folder = self.stack.enter_context(fleet_folder())
+        settings = fleet_settings(folder, self.start, network=network, turns=self.flips, **job)
+        if settings.job.network.classes < len(classes) <= SPARE:  # a weights file's old classes
+            widened = variant(settings.job.network, classes=len(classes))
+            settings = replace(settings, job=replace(settings.job, architecture=widened.spec))
+        if levels := self.request.birth.levels:  # otherwise the fleet would first quantize without them, and then move
+            architecture = with_levels(settings.job.architecture, Levels.parse(levels))
+            settings = replace(settings, job=replace(settings.job, architecture=architecture))
+        fleet = self.stack.enter_context(closing(Aggregator(settings, inherits_classes=False)))
+        if any(map(is_unsorted, classes)):  # the start model has one such as `inbox`, which the fleet would leave out
+            name_classes(fleet.context, classes)
+        made = _make_attempt(fleet, folder, replace(self.request, most_pixels=most_pixels), self.steps)
+        fleet.context.models.release()
+        return made
+
+
 def _make_attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> Attempt:
     """Run a new fleet until it has the rung to take. Raises NoFit, or Error for what no network would change."""
     network = fleet.context.job.network
@@ -196,19 +178,6 @@ def _make_attempt(fleet: Aggregator, folder: Path, request: Request, steps: Step
         highest = next((name for name in fitting if rungs[name].pixels <= request.most_pixels), fitting[0])
         return Attempt(maker, rungs, maker.insist_on(highest))
     return Attempt(maker, rungs, maker.choose(fitting))
-
-
-def best_of(attempts: Sequence[Attempt]) -> Attempt:
-    """Return the most accurate, and of equals the fastest. Without validation pictures, return the first."""
-    if len(attempts) == 1 or any(each.validation is None for each in attempts):
-        return attempts[0]
-    results = [each.result for each in attempts]
-    pictures = min(each.validated_pictures for each in attempts)
-    return attempts[results.index(choose_result(results, pictures, WITHIN_LIMIT_SIGMAS))]
-
-
-def results_of(attempts: Sequence[Attempt], chosen: Attempt) -> tuple[NetworkResult, ...]:
-    return tuple(replace(tried.result, chosen=tried is chosen) for tried in attempts)
 
 
 def _cost(rung: str, cost: Measurement) -> Cost:
@@ -263,34 +232,65 @@ def _with_whole_day(birth: Birth, rungs: Mapping[str, Rung], idle_j: float) -> B
     return replace(birth, budget_j_per_day=birth.budget_j_per_day - idle_j, frame_costs=frame_costs)
 
 
-@dataclass(frozen=True)
-class LocalFleets:
-    """Starts fleets of one device, which stay open as long as `stack`. `flips` is None for the network's default.
+# --- Comparing attempts by their validation accuracies ---
 
-    `classes` are the folders to learn. A fleet finds them itself, unless the start model has one such as `inbox`.
+SEARCH_SIGMAS: Final = 1.0
+"""The standard errors by which a slower model must lead in `learn --best`. From L. Breiman et al., "Classification and
+Regression Trees", 1984, section 3.4.3."""
+WITHIN_LIMIT_SIGMAS: Final = 0.0
+"""The same for `learn` with a limit. All of its models are fast enough, so any lead counts."""
+OUT_OF_REACH: Final = 2 / 3
+"""A frozen network with this share of the others' mistakes knows things that fine-tuning would not teach them."""
+
+
+def best_of(attempts: Sequence[Attempt]) -> Attempt:
+    """Return the most accurate, and of equals the fastest. Without validation pictures, return the first."""
+    if len(attempts) == 1 or any(each.validation is None for each in attempts):
+        return attempts[0]
+    results = [each.result for each in attempts]
+    pictures = min(each.validated_pictures for each in attempts)
+    return attempts[results.index(choose_result(results, pictures, WITHIN_LIMIT_SIGMAS))]
+
+
+def results_of(attempts: Sequence[Attempt], chosen: Attempt) -> tuple[NetworkResult, ...]:
+    return tuple(replace(tried.result, chosen=tried is chosen) for tried in attempts)
+
+
+def choose_result(results: Sequence[NetworkResult], pictures: int, sigmas: float = SEARCH_SIGMAS) -> NetworkResult:
+    """Return the fastest of those within `sigmas` standard errors of the most accurate.
+
+    A rung that was fine-tuned replaces its pretrained form, because the fleet's release check has compared the two
+    more finely.
     """
+    tuned = {(result.network, result.rung) for result in results if result.fine_tuned}
+    candidates = [result for result in results if result.fine_tuned or (result.network, result.rung) not in tuned]
+    best = max(map(_accuracy, candidates))
+    equals = (
+        result
+        for result in candidates
+        if not Difference.of_accuracies(best, _accuracy(result), pictures).is_loss(sigmas)
+    )
+    return min(equals, key=lambda result: result.cost.latency_ms)
 
-    request: Request
-    start: Path | None
-    flips: str | None
-    steps: Steps
-    stack: ExitStack
-    classes: tuple[str, ...] = ()
 
-    def attempt(self, network: str | None, most_pixels: float = 0, **job: object) -> Attempt:
-        """Make a model with a network, by default without fine-tuning. Raises like `attempt`, or StartError."""
-        self.steps.begin("loading the pretrained network")
-        folder = self.stack.enter_context(fleet_folder())
-        settings = fleet_settings(folder, self.start, network=network, turns=self.flips, **job)
-        if settings.job.network.classes < len(self.request.birth.classes) <= SPARE:  # a weights file's old classes
-            widened = variant(settings.job.network, classes=len(self.request.birth.classes))
-            settings = replace(settings, job=replace(settings.job, architecture=widened.spec))
-        if levels := self.request.birth.levels:  # otherwise the fleet would first quantize without them, and then move
-            architecture = with_levels(settings.job.architecture, Levels.parse(levels))
-            settings = replace(settings, job=replace(settings.job, architecture=architecture))
-        fleet = self.stack.enter_context(closing(Aggregator(settings, inherits_classes=False)))
-        if any(map(is_unsorted, self.classes)):
-            name_classes(fleet.context, self.classes)
-        made = _make_attempt(fleet, folder, replace(self.request, most_pixels=most_pixels), self.steps)
-        fleet.context.models.release()
-        return made
+def worth_fine_tuning(results: Sequence[NetworkResult], pictures: int) -> NetworkResult | None:
+    """Return the network that trains fastest, unless fine-tuning is unlikely to change the choice."""
+    trainable = [result for result in results if not is_frozen(result.network)]
+    if not trainable or min(map(_error_rate, trainable)) == 0:
+        return None
+    leader = choose_result(results, pictures)
+    if is_frozen(leader.network) and _error_rate(leader) <= OUT_OF_REACH * min(map(_error_rate, trainable)):
+        return None
+    return min(trainable, key=lambda result: result.size_bytes)
+
+
+def is_frozen(network: str) -> bool:
+    return network in PRETRAINED and PRETRAINED[network].is_frozen
+
+
+def _accuracy(result: NetworkResult) -> float:
+    return result.validation or 0.0
+
+
+def _error_rate(result: NetworkResult) -> float:
+    return 1 - _accuracy(result)

@@ -45,34 +45,6 @@ from bitfleet.simulation.local.lone_device import LoneDevice
 
 LEARNED: Final = CachedResults(WORK, max_bytes=400_000_000)
 """Enough for 20,000 pictures with their flips, in four networks. Features reveal what pictures show."""
-
-
-def _work_key(*inputs: str | bytes) -> str:
-    """Hash the inputs of a result, together with all the code that computes it."""
-    return cache.key_of(_device_code(), *inputs)
-
-
-@once
-def _device_code() -> str:
-    return f"{source_digest(datasets, edge)} {runtime().__version__}"
-
-
-def _features_key(facts: Mapping[str, str], pictures: str) -> str:
-    """Return the key of the features that a file with this metadata computes for a source of pictures."""
-    return _work_key("features", facts.get("backbone", ""), *_rung_of(facts), pictures.encode(errors="surrogateescape"))
-
-
-def _start_features(start: Path | None, facts: Mapping[str, str], pictures: str) -> bytes | None:
-    """Return the stored features of a fleet's start file, if the fleet's file with these `facts` has its backbone."""
-    of_start = exported_facts(start) if start and "trained" not in facts else {}
-    is_same = "backbone" in of_start and _rung_of(of_start) == _rung_of(facts)
-    return LEARNED.get(_features_key(of_start, pictures)) if is_same else None
-
-
-def _rung_of(facts: Mapping[str, str]) -> tuple[str, str]:
-    return facts.get("precision", ""), re.sub(r"classes=\d+", "", facts["architecture"])
-
-
 MOST_SUSPECTS: Final = 48
 """As many as the report shows. Further down, nearly all are just hard pictures."""
 
@@ -191,6 +163,35 @@ def _decoded(stored: bytes) -> tuple[Encoded, Report]:
     report, _, payload = stored.partition(b"\n")
     fields = json.loads(report)
     return Encoded(payload, {}), Report(**fields | {"classes": tuple(fields["classes"])})
+
+
+# --- The keys of the cache ---
+
+
+def _work_key(*inputs: str | bytes) -> str:
+    """Hash the inputs of a result, together with all the code that computes it."""
+    return cache.key_of(_device_code(), *inputs)
+
+
+@once
+def _device_code() -> str:
+    return f"{source_digest(datasets, edge)} {runtime().__version__}"
+
+
+def _features_key(facts: Mapping[str, str], pictures: str) -> str:
+    """Return the key of the features that a file with this metadata computes for a source of pictures."""
+    return _work_key("features", facts.get("backbone", ""), *_rung_of(facts), pictures.encode(errors="surrogateescape"))
+
+
+def _start_features(start: Path | None, facts: Mapping[str, str], pictures: str) -> bytes | None:
+    """Return the stored features of a fleet's start file, if the fleet's file with these `facts` has its backbone."""
+    of_start = exported_facts(start) if start and "trained" not in facts else {}
+    is_same = "backbone" in of_start and _rung_of(of_start) == _rung_of(facts)
+    return LEARNED.get(_features_key(of_start, pictures)) if is_same else None
+
+
+def _rung_of(facts: Mapping[str, str]) -> tuple[str, str]:
+    return facts.get("precision", ""), re.sub(r"classes=\d+", "", facts["architecture"])
 
 
 def _training_key(request: TrainingRequest, coding: str = "") -> str:

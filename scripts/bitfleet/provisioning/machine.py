@@ -1,4 +1,4 @@
-"""This machine: its description for the record of a run, and its programs."""
+"""This machine: its processor and software, for the record of a run, and its programs."""
 
 import os
 import platform
@@ -8,7 +8,6 @@ from functools import cache
 from hashlib import sha256
 from importlib.metadata import distributions
 from itertools import islice
-from os import cpu_count
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,9 +22,14 @@ def describe_machine(packages: Sequence[str]) -> dict[str, Any]:
     """Describe the machine: its processor, its cores, and the versions of Python and `packages`."""
     return {
         "cpu": _processor(),
-        "cores": cpu_count(),
+        "cores": os.cpu_count(),
         "versions": {"python": platform.python_version()} | installed_versions(packages),
     }
+
+
+def installed_versions(packages: Sequence[str]) -> dict[str, str]:
+    """Return the versions of those packages that are installed."""
+    return {name: found.version for name in packages for found in islice(distributions(name=name), 1)}
 
 
 @cache
@@ -36,11 +40,6 @@ def software() -> str:
         digest.update(path.read_bytes())
     packages = [f"{name} {version}" for name, version in installed_versions(PACKAGES).items()]
     return ", ".join([*packages, f"sources {digest.hexdigest()[:8]}"])
-
-
-def installed_versions(packages: Sequence[str]) -> dict[str, str]:
-    """Return the versions of those packages that are installed."""
-    return {name: found.version for name in packages for found in islice(distributions(name=name), 1)}
 
 
 def _processor() -> str:

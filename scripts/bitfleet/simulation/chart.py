@@ -37,6 +37,34 @@ def chart(summary: Sequence[SystemResult], runs: Sequence[Sequence[RoundResult]]
     return drawn.getvalue()
 
 
+def details_chart(outcomes: Sequence[Outcome], label: str, form: str) -> bytes:
+    """Plot accuracy against rounds and bytes as `svg` or `png`: the mean of the seeds, with their range as a band."""
+    setup = outcomes[0].setup
+    if form not in {"svg", "png"}:
+        raise SimulationError(f"plot {form!r}: expected a file named .svg or .png")
+    if setup.evaluated_rounds < 2:
+        raise SimulationError("cannot plot a single evaluated round: expected --judged 2 or more")
+    figure = Figure(figsize=(10, 4), layout="constrained")
+    axes, by_bytes = figure.subplots(1, 2, sharey=True)
+    rounds_R = np.arange(setup.rounds - setup.evaluated_rounds + 1, setup.rounds + 1)
+    sent_mb_R = np.mean([np.cumsum(outcome.up_bytes) for outcome in outcomes], axis=0)[-len(rounds_R) :] / 1e6
+    for name in setup.evaluate:
+        percent_SR = 100 * np.array([outcome.accuracy[name] for outcome in outcomes])
+        axes.plot(rounds_R, percent_SR.mean(axis=0), label=f"{name} ({outcomes[0].arithmetic[name]})")
+        axes.fill_between(rounds_R, percent_SR.min(axis=0), percent_SR.max(axis=0), alpha=0.2)
+        by_bytes.plot(sent_mb_R, percent_SR.mean(axis=0))
+    axes.set(xlabel="round", ylabel="accuracy, %", title=f"{label}: {setup.method} {setup.precision}")
+    axes.xaxis.set_major_locator(MaxNLocator(integer=True))
+    axes.grid(alpha=0.3)
+    axes.legend()
+    by_bytes.set(xlabel="MB sent so far")
+    by_bytes.grid(alpha=0.3)
+    drawn = io.BytesIO()
+    with mpl.rc_context({"svg.hashsalt": setup.digest}):
+        figure.savefig(drawn, format=form, metadata={"Date": None} if form == "svg" else {})
+    return drawn.getvalue()
+
+
 def _draw_bars(figure: SubFigure, rows: Sequence[SystemResult], colours: Mapping[str, str]) -> None:
     panels: Mapping[str, Sequence[float]] = {
         "accuracy, %": [100 * row.accuracy for row in rows],
@@ -108,31 +136,3 @@ def _draw_run(rounds: Sequence[RoundResult], colour: str, accuracy: Axes, loss: 
         loss.plot(numbers, values, ".-", color=colour)
         if sent_mb:
             traffic.plot(megabytes, values, ".-", color=colour)
-
-
-def details_chart(outcomes: Sequence[Outcome], label: str, form: str) -> bytes:
-    """Plot accuracy against rounds and bytes as `svg` or `png`: the mean of the seeds, with their range as a band."""
-    setup = outcomes[0].setup
-    if form not in {"svg", "png"}:
-        raise SimulationError(f"plot {form!r}: expected a file named .svg or .png")
-    if setup.evaluated_rounds < 2:
-        raise SimulationError("cannot plot a single evaluated round: expected --judged 2 or more")
-    figure = Figure(figsize=(10, 4), layout="constrained")
-    axes, by_bytes = figure.subplots(1, 2, sharey=True)
-    rounds_R = np.arange(setup.rounds - setup.evaluated_rounds + 1, setup.rounds + 1)
-    sent_mb_R = np.mean([np.cumsum(outcome.up_bytes) for outcome in outcomes], axis=0)[-len(rounds_R) :] / 1e6
-    for name in setup.evaluate:
-        percent_SR = 100 * np.array([outcome.accuracy[name] for outcome in outcomes])
-        axes.plot(rounds_R, percent_SR.mean(axis=0), label=f"{name} ({outcomes[0].arithmetic[name]})")
-        axes.fill_between(rounds_R, percent_SR.min(axis=0), percent_SR.max(axis=0), alpha=0.2)
-        by_bytes.plot(sent_mb_R, percent_SR.mean(axis=0))
-    axes.set(xlabel="round", ylabel="accuracy, %", title=f"{label}: {setup.method} {setup.precision}")
-    axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-    axes.grid(alpha=0.3)
-    axes.legend()
-    by_bytes.set(xlabel="MB sent so far")
-    by_bytes.grid(alpha=0.3)
-    drawn = io.BytesIO()
-    with mpl.rc_context({"svg.hashsalt": setup.digest}):
-        figure.savefig(drawn, format=form, metadata={"Date": None} if form == "svg" else {})
-    return drawn.getvalue()

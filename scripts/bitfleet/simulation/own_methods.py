@@ -37,83 +37,6 @@ from bitfleet.protocol.plugins import MAX_NAME, PREFIX, SETTING, Kind, Plugin, P
 from bitfleet.simulation.pool import Workers
 from bitfleet.simulation.setup import Setup
 
-# --- A digest of a method's code and state ---
-
-_NOT_USERS: Final = frozenset({*sys.stdlib_module_names, "bitfleet", "__main__"})
-
-
-def _digest_of_instance(instance: object) -> bytes:
-    """Digest a method's state and code, with the user's modules that it imports. Raises if it cannot be pickled."""
-    file = io.BytesIO()
-    pickler = _NotingPickler(file)
-    pickler.dump(instance)
-    pickled = file.getvalue()
-    for random_id in list(getattr(cloudpickle.cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_ID", ())):
-        pickled = pickled.replace(random_id.encode(), b"")  # it differs in each process
-    digest = sha256(pickled)
-    own_package = type(instance).__module__.partition(".")[0]
-    waiting = pickler.packages
-    seen = set(_NOT_USERS)
-    while waiting := waiting - seen:
-        seen.add(name := min(waiting))
-        for path in _source_files(name):
-            if name == own_package or not _is_installed(str(path)):
-                digest.update(code := path.read_bytes())
-                waiting |= _imported_by(code)
-    return digest.digest()
-
-
-def _is_installed(file: str) -> bool:
-    return "-packages" in file or file.startswith(sysconfig.get_path("stdlib"))
-
-
-class _NotingPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Notes the top-level packages that the pickled objects come from, and that their code imports."""
-
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file)
-        self.packages = set[str]()
-
-    def reducer_override(self, value: Any) -> Any:
-        names = []
-        if isinstance(value, ModuleType):
-            names = [value.__name__]
-        elif isinstance(value, type | FunctionType):
-            names = [value.__module__ or ""]
-        elif isinstance(value, CodeType):
-            names = [each.argval for each in dis.get_instructions(value) if each.opname == "IMPORT_NAME"]
-        self.packages.update(name.partition(".")[0] for name in names)
-        return super().reducer_override(value)
-
-
-def _source_files(package: str) -> list[Path]:
-    """A module that is loaded is found even if its folder has left Python's path."""
-    try:
-        spec = find_spec(package)
-    except (ImportError, ValueError):
-        return []
-    if spec is None:
-        return []
-    if folders := spec.submodule_search_locations:
-        return sorted(path for folder in folders for path in Path(folder).rglob("*.py"))
-    return [Path(spec.origin)] if spec.has_location and spec.origin else []
-
-
-@lru_cache(maxsize=4096)
-def _imported_by(code: bytes) -> frozenset[str]:
-    """Parsing a large package takes seconds, and each run asks again."""
-    return frozenset(_imports_in(code))
-
-
-def _imports_in(code: bytes) -> Iterator[str]:
-    with suppress(SyntaxError, ValueError):
-        for node in ast.walk(ast.parse(code)):
-            if isinstance(node, ast.Import):
-                yield from (each.name.partition(".")[0] for each in node.names)
-            elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-                yield node.module.partition(".")[0]
-
-
 # --- Names for the settings, and codecs for the workers ---
 
 KINDS: Final = {"recipe": Kind.CODEC, "merge": Kind.MERGE_RULE, "rates": Kind.BIT_POLICY}
@@ -242,14 +165,6 @@ def _pickled(plugin: Plugin) -> bytes:
         raise PluginError(f"{plugin.kind} {plugin.name}: {problem}") from error
 
 
-def _digest(plugin: Plugin) -> bytes:
-    try:
-        with _users_modules_by_value():
-            return _digest_of_instance(plugin.instance)
-    except Exception:  # noqa: BLE001 (it can still run in this process, but its results are never reused)
-        return token_bytes()
-
-
 @contextmanager
 def _users_modules_by_value() -> Iterator[None]:
     """Pickle objects with the code of the user's modules, which the machines of a cluster may lack."""
@@ -305,6 +220,91 @@ class _CarryingPool:
 
     def submit(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> "Future[R]":
         return self.pool.submit(self.methods.carried(function), *args, **kwargs)
+
+
+# --- A digest of a method's code and state ---
+
+_NOT_USERS: Final = frozenset({*sys.stdlib_module_names, "bitfleet", "__main__"})
+
+
+def _digest(plugin: Plugin) -> bytes:
+    try:
+        with _users_modules_by_value():
+            return _digest_of_instance(plugin.instance)
+    except Exception:  # noqa: BLE001 (it can still run in this process, but its results are never reused)
+        return token_bytes()
+
+
+def _digest_of_instance(instance: object) -> bytes:
+    """Digest a method's state and code, with the user's modules that it imports. Raises if it cannot be pickled."""
+    file = io.BytesIO()
+    pickler = _NotingPickler(file)
+    pickler.dump(instance)
+    pickled = file.getvalue()
+    for random_id in list(getattr(cloudpickle.cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_ID", ())):
+        pickled = pickled.replace(random_id.encode(), b"")  # it differs in each process
+    digest = sha256(pickled)
+    own_package = type(instance).__module__.partition(".")[0]
+    waiting = pickler.packages
+    seen = set(_NOT_USERS)
+    while waiting := waiting - seen:
+        seen.add(name := min(waiting))
+        for path in _source_files(name):
+            if name == own_package or not _is_installed(str(path)):
+                digest.update(code := path.read_bytes())
+                waiting |= _imported_by(code)
+    return digest.digest()
+
+
+def _is_installed(file: str) -> bool:
+    return "-packages" in file or file.startswith(sysconfig.get_path("stdlib"))
+
+
+class _NotingPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Notes the top-level packages that the pickled objects come from, and that their code imports."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.packages = set[str]()
+
+    def reducer_override(self, value: Any) -> Any:
+        names = []
+        if isinstance(value, ModuleType):
+            names = [value.__name__]
+        elif isinstance(value, type | FunctionType):
+            names = [value.__module__ or ""]
+        elif isinstance(value, CodeType):
+            names = [each.argval for each in dis.get_instructions(value) if each.opname == "IMPORT_NAME"]
+        self.packages.update(name.partition(".")[0] for name in names)
+        return super().reducer_override(value)
+
+
+def _source_files(package: str) -> list[Path]:
+    """A module that is loaded is found even if its folder has left Python's path."""
+    try:
+        spec = find_spec(package)
+    except (ImportError, ValueError):
+        return []
+    if spec is None:
+        return []
+    if folders := spec.submodule_search_locations:
+        return sorted(path for folder in folders for path in Path(folder).rglob("*.py"))
+    return [Path(spec.origin)] if spec.has_location and spec.origin else []
+
+
+@lru_cache(maxsize=4096)
+def _imported_by(code: bytes) -> frozenset[str]:
+    """Parsing a large package takes seconds, and each run asks again."""
+    return frozenset(_imports_in(code))
+
+
+def _imports_in(code: bytes) -> Iterator[str]:
+    with suppress(SyntaxError, ValueError):
+        for node in ast.walk(ast.parse(code)):
+            if isinstance(node, ast.Import):
+                yield from (each.name.partition(".")[0] for each in node.names)
+            elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+                yield node.module.partition(".")[0]
 
 
 # --- A copy of the merge rule and the bit policy for each run, and of the codec for each device ---

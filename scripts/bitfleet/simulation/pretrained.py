@@ -43,13 +43,13 @@ from bitfleet.protocol.plugins import codec_stages
 from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource, Offer
 from bitfleet.protocol.wire.tasks import TaskKind, is_tuning, kind_of
 from bitfleet.simulation import checkpoint
-from bitfleet.simulation.evaluation import Marks
 from bitfleet.simulation.fine_tuning import Fleet, settings_of, title_of
 from bitfleet.simulation.local.in_process import BIRTH, Aggregator, answer, compute, key_of
 from bitfleet.simulation.local.steps import Steps
 from bitfleet.simulation.own_methods import CodecState
 from bitfleet.simulation.partition import describe_test, gather, is_own_partition
 from bitfleet.simulation.pool import Workers
+from bitfleet.simulation.rounds import Marks
 from bitfleet.simulation.setup import Setup, SimulationError
 from bitfleet.simulation.summary import FleetResult
 

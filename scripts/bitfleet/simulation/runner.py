@@ -35,11 +35,11 @@ from bitfleet.provisioning.machine import describe_machine, installed_versions
 from bitfleet.provisioning.source import commit
 from bitfleet.simulation import pretrained, rounds
 from bitfleet.simulation.checkpoint import CheckpointFolder, State, create_folder
-from bitfleet.simulation.evaluation import arithmetic_of
 from bitfleet.simulation.local.steps import Steps
 from bitfleet.simulation.own_methods import RunMethods, run_methods
 from bitfleet.simulation.partition import describe_test, device_accuracies
 from bitfleet.simulation.pool import NoWorkers, WorkerPool, Workers
+from bitfleet.simulation.rounds import arithmetic_of
 from bitfleet.simulation.setup import POOLED, Interrupted, Outcome, Setup, SimulationError
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def run(
         SimulationError: a run failed; the others were completed first.
         Interrupted: Ctrl-C; the message says what was saved.
     """
-    processor = "cpu" if cluster and device == "auto" else processor_of(device)
+    processor = "cpu" if cluster and device == "auto" else _processor_of(device)
     create_folder(folder)
     progress = ignore if isinstance(show, bool) else Steps(show).progress
     folders = [CheckpointFolder(folder, setup) for setup in dict.fromkeys(setups)]
@@ -139,7 +139,7 @@ def forget(setups: Sequence[Setup], folder: Path) -> None:
         CheckpointFolder(folder, setup).clear()
 
 
-def processor_of(device: str) -> str:
+def _processor_of(device: str) -> str:
     """Return the name of the PyTorch device to use."""
     if device not in {"auto", "cpu", "cuda"}:
         raise SimulationError(f"device {device!r}: expected auto, cpu or cuda")

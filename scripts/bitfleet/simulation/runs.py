@@ -19,8 +19,8 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.costs.energy import inference_energy, model_bytes
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.simulation.checkpoint import CheckpointFolder
-from bitfleet.simulation.evaluation import model_file
 from bitfleet.simulation.partition import fleet_of, gather
+from bitfleet.simulation.rounds import model_file
 from bitfleet.simulation.runner import final_model
 from bitfleet.simulation.setup import POOLED, Outcome, Setup, SimulationError
 from bitfleet.simulation.summary import ALONE, TOGETHER, ClientResult, SystemResult, totals_of

@@ -32,21 +32,6 @@ from bitfleet.protocol.model.precision import Precision, parse_several
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.simulation.attack import Attack
 
-# --- Random numbers ---
-# They depend on a run's seed, the round and a purpose, and on nothing else. Methods, recipes and precisions are left
-# out on purpose: runs of one seed have the same partition, the same sampled devices and the same order of pictures, so
-# only the change under test makes a difference.
-
-
-def seed_of(seed: int, number: int, purpose: str) -> int:
-    """The seed for one purpose in round `number` (0: before the first)."""
-    return int.from_bytes(sha256(f"{seed}/{number}/{purpose}".encode()).digest()[:8]) >> 1
-
-
-def generator(seed: int, number: int, purpose: str) -> np.random.Generator:
-    return np.random.default_rng(seed_of(seed, number, purpose))
-
-
 POOLED: Final = -1
 _ADDED_LATER: Final = frozenset(
     {"merge", "attack", "private", "clip", "start", "own_methods", "optimizer", "size", "training_passes"}
@@ -68,7 +53,7 @@ class Setup:
 
     `pictures` = 0 uses all pictures, `judged` = 0 evaluates only the `last` rounds, an empty `attack` means none, and
     `private` = 0 turns differential privacy off. Round n has the learning rate learning_rate ·
-    decay^(n−1). With a pretrained network as `start`, the fleet decides on its own rounds (`default_fleet`).
+    decay^(n−1). With a pretrained network as `start`, the fleet decides on its own rounds (`simulation.pretrained`).
 
     Attributes:
         own_methods: changes with the code of the caller's methods, so that their old results are not used.
@@ -231,13 +216,6 @@ def bits_per_parameter(setup: Setup, round_bytes: Sequence[int]) -> float:
     return 8 * mean(round_bytes) / (setup.sampled * networks.parse(setup.network).parameters)
 
 
-@lru_cache(maxsize=16)
-def attackers(share: float, seed: int, devices: int) -> frozenset[int]:
-    """The devices that attack in a run of this seed."""
-    order = generator(seed, 0, "attackers").permutation(devices)
-    return frozenset(order[: int(share * devices + 1e-9)].tolist())
-
-
 def _checked(name: str, value: str, parse: Callable[[str], object]) -> None:
     try:
         parse(value)
@@ -295,6 +273,9 @@ def _job_of(setup: Setup) -> Job:
         raise ValueError(f"setup {_FIELD_OF_SETTING.get(setting, setting)} {complaint}") from error
 
 
+# --- Tiers ---
+
+
 class Tier(StrEnum):
     """The tier names on the command line."""
 
@@ -325,3 +306,25 @@ TIERS: Final[dict[Tier, Setup]] = {
         _F1, precision="W8A8", data="digits", pictures=300, devices=3, sampled=3, last=1, start=str(USUAL)
     ),
 }
+
+
+# --- Random numbers ---
+# They depend on a run's seed, the round and a purpose, and on nothing else. Methods, recipes and precisions are left
+# out on purpose: runs of one seed have the same partition, the same sampled devices and the same order of pictures, so
+# only the change under test makes a difference.
+
+
+def seed_of(seed: int, number: int, purpose: str) -> int:
+    """The seed for one purpose in round `number` (0: before the first)."""
+    return int.from_bytes(sha256(f"{seed}/{number}/{purpose}".encode()).digest()[:8]) >> 1
+
+
+def generator(seed: int, number: int, purpose: str) -> np.random.Generator:
+    return np.random.default_rng(seed_of(seed, number, purpose))
+
+
+@lru_cache(maxsize=16)
+def attackers(share: float, seed: int, devices: int) -> frozenset[int]:
+    """The devices that attack in a run of this seed."""
+    order = generator(seed, 0, "attackers").permutation(devices)
+    return frozenset(order[: int(share * devices + 1e-9)].tolist())

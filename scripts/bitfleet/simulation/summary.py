@@ -1,4 +1,4 @@
-"""What a system has achieved and cost in all, at one precision."""
+"""What a system has achieved and cost in all, at one precision, and the names of the baselines."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

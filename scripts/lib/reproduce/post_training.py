@@ -21,7 +21,7 @@ from bitfleet.export.reference import IntegerNetwork
 from bitfleet.export.writer import LOGITS
 from bitfleet.protocol.codec.payload import read
 from bitfleet.protocol.model.precision import FP32, Precision
-from bitfleet.simulation import device, evaluation
+from bitfleet.simulation import device, rounds
 from bitfleet.simulation.device import Order
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.rounds import sampled
@@ -59,8 +59,8 @@ def accuracy(setup: Setup, model: GlobalModel, precision: Precision) -> float:
     data = model.to_bytes()
     pictures = len(gather(setup).test)
     correct = (
-        evaluation.count_correct(setup, data, precision, test_slice, PROCESSOR)
-        for test_slice in evaluation.test_slices(pictures)
+        rounds.count_correct(setup, data, precision, test_slice, PROCESSOR)
+        for test_slice in rounds.test_slices(pictures)
     )
     return sum(correct) / pictures
 
@@ -78,7 +78,7 @@ def agreement(setup: Setup, model: GlobalModel, precision: Precision) -> dict[st
     reference = IntegerNetwork.of(model.network, precision, tensors)
     network = Model(model.network, (precision,), tensors).own
     same_class = bit_equal = 0
-    for batch in evaluation.batches(pictures_NCHW):
+    for batch in rounds.batches(pictures_NCHW):
         found_NL = ort.run(session, batch, [LOGITS])[0]
         expected_NL = reference.logits(batch)
         trained_N = network(torch.from_numpy(batch)).argmax(1).numpy()

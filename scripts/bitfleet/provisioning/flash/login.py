@@ -79,52 +79,6 @@ _USE_DEFAULT_USER: Final = ("user", "password", "chpasswd", "ssh_authorized_keys
 """These settings may rely on cloud-init's default user."""
 _OLD_ENTRY: Final = {"groups": GROUPS, "shell": "/bin/bash", "lock_passwd": True, "sudo": SUDO}
 """What earlier releases wrote into `users`, besides the name and the keys."""
-SYSTEM_USERS: Final = (
-    "backup,bin,bitfleet,bitfleet-sensors,daemon,games,irc,list,lp,mail,man,messagebus,news,nobody,proxy,sshd,sync,sys,"
-    "uucp,www-data"
-)
-"""These exist already, and have no shell."""
-
-
-@dataclass(frozen=True)
-class Person:
-    """A user who may log in over SSH. `ssh_key` holds one public key per line."""
-
-    name: str
-    ssh_key: str
-
-    def __post_init__(self) -> None:
-        if not re.fullmatch("[a-z_][a-z0-9_-]{0,31}", self.name):
-            raise FlashError(f"--user {self.name!r}: expected 1 to 32 of a-z, 0-9, _ and -, beginning with a letter")
-        if self.name in f"{SYSTEM_USERS},{GROUPS},{USERS_GROUP}".split(","):
-            raise FlashError(f"--user {self.name}: this name is reserved by the system and cannot be used to log in")
-
-
-def read_public_keys(path: Path) -> str:
-    """Read public keys, one per line. Reject private keys, which must never end up on a card."""
-    try:
-        text = text_of(path.read_bytes())
-    except NotText as error:
-        raise FlashError(f"--ssh-key {path}: {error}") from error
-    if "PRIVATE KEY" in text or text.startswith("PuTTY-User-Key-File"):
-        raise FlashError(f"--ssh-key {path}: a private key must not go on a card: use the public key, {path}.pub")
-    lines = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#")]
-    if not lines or not all(_has_key(line) for line in lines):
-        raise FlashError(f"--ssh-key {path}: expected public keys, one per line, like: ssh-ed25519 AAAA… name")
-    return "\n".join(lines)
-
-
-def _has_key(line: str) -> bool:
-    """Whether the line has a key type followed by a key of that type. Options may precede them."""
-    return any(_is_of_kind(kind.encode(), key) for kind, key in pairwise(line.split()))
-
-
-def _is_of_kind(kind: bytes, key: str) -> bool:
-    """Whether `key`, in base64, begins with the length of its kind and the kind (RFC 4253, section 6.6)."""
-    try:
-        return base64.b64decode(key, validate=True).startswith(len(kind).to_bytes(4) + kind)
-    except ValueError:
-        return False
 
 
 def with_login(user_data: Mapping[str, Any], name: str, keys: str) -> dict[str, Any]:
@@ -195,3 +149,53 @@ def _name_of(entry: object) -> object:
 def _list_of(user_data: Mapping[str, Any], key: str) -> list[Any]:
     value = user_data.get(key)
     return value if isinstance(value, list) else []
+
+
+# --- The options --user and --ssh-key ---
+
+SYSTEM_USERS: Final = (
+    "backup,bin,bitfleet,bitfleet-sensors,daemon,games,irc,list,lp,mail,man,messagebus,news,nobody,proxy,sshd,sync,sys,"
+    "uucp,www-data"
+)
+"""These exist already, and have no shell."""
+
+
+@dataclass(frozen=True)
+class Person:
+    """A user who may log in over SSH. `ssh_key` holds one public key per line."""
+
+    name: str
+    ssh_key: str
+
+    def __post_init__(self) -> None:
+        if not re.fullmatch("[a-z_][a-z0-9_-]{0,31}", self.name):
+            raise FlashError(f"--user {self.name!r}: expected 1 to 32 of a-z, 0-9, _ and -, beginning with a letter")
+        if self.name in f"{SYSTEM_USERS},{GROUPS},{USERS_GROUP}".split(","):
+            raise FlashError(f"--user {self.name}: this name is reserved by the system and cannot be used to log in")
+
+
+def read_public_keys(path: Path) -> str:
+    """Read public keys, one per line. Reject private keys, which must never end up on a card."""
+    try:
+        text = text_of(path.read_bytes())
+    except NotText as error:
+        raise FlashError(f"--ssh-key {path}: {error}") from error
+    if "PRIVATE KEY" in text or text.startswith("PuTTY-User-Key-File"):
+        raise FlashError(f"--ssh-key {path}: a private key must not go on a card: use the public key, {path}.pub")
+    lines = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#")]
+    if not lines or not all(_has_key(line) for line in lines):
+        raise FlashError(f"--ssh-key {path}: expected public keys, one per line, like: ssh-ed25519 AAAA… name")
+    return "\n".join(lines)
+
+
+def _has_key(line: str) -> bool:
+    """Whether the line has a key type followed by a key of that type. Options may precede them."""
+    return any(_is_of_kind(kind.encode(), key) for kind, key in pairwise(line.split()))
+
+
+def _is_of_kind(kind: bytes, key: str) -> bool:
+    """Whether `key`, in base64, begins with the length of its kind and the kind (RFC 4253, section 6.6)."""
+    try:
+        return base64.b64decode(key, validate=True).startswith(len(kind).to_bytes(4) + kind)
+    except ValueError:
+        return False

@@ -184,10 +184,10 @@ def prepare_pi_os(
         boot.write(name, content)
     boot.write("user-data", user_data(person, own))
     boot.write("network-config", network)
-    renew_instance(boot)
-    add_to_command_line(boot, MEMORY_LIMITS)
+    _renew_instance(boot)
+    _add_to_command_line(boot, MEMORY_LIMITS)
     if wifi is not None:
-        add_to_command_line(boot, radio_rules(wifi))
+        _add_to_command_line(boot, _radio_rules(wifi))
 
 
 def check_system(boot: BootPartition) -> None:
@@ -198,14 +198,14 @@ def check_system(boot: BootPartition) -> None:
         raise FlashError("this Raspberry Pi OS has no cloud-init: use an image from 2025-11-24 or later")
 
 
-def add_to_command_line(boot: BootPartition, word: str) -> None:
+def _add_to_command_line(boot: BootPartition, word: str) -> None:
     """Add a parameter to the kernel command line."""
     words = boot.read("cmdline.txt").decode().split()
     if word not in words:
         boot.write("cmdline.txt", f"{' '.join([*words, word])}\n".encode())
 
 
-def radio_rules(wifi: WiFi) -> str:
+def _radio_rules(wifi: WiFi) -> str:
     """Return the kernel parameter for the regulatory domain. Without it, some channels are unavailable."""
     return f"cfg80211.ieee80211_regdom={wifi.country}"
 
@@ -243,7 +243,7 @@ def network_config(wifi: WiFi | None) -> bytes:
     return _json({"network": network})
 
 
-def renew_instance(boot: BootPartition, host: str = "") -> None:
+def _renew_instance(boot: BootPartition, host: str = "") -> None:
     """Give the card a new instance id. Otherwise, cloud-init ignores all changes to a card that has booted."""
     instance = f"bitfleet-{token_hex(8)}"
     host = host or _read_yaml(boot, "meta-data").get("local-hostname", "")
@@ -271,11 +271,11 @@ def write_identity(boot: BootPartition, file: BootFile, wifi: WiFi | None = None
     names = boot.names()
     if wifi is not None and "network-config" in names:
         boot.write("network-config", network_config(wifi))
-        add_to_command_line(boot, radio_rules(wifi))
+        _add_to_command_line(boot, _radio_rules(wifi))
     elif wifi is not None:
         boot.write(WIFI_FILE, wifi.supplicant)
     if (file.device or wifi) and "meta-data" in names:
-        renew_instance(boot, file.device)
+        _renew_instance(boot, file.device)
         _upgrade_logins(boot)
     own = _read_yaml(boot, "user-data") if file.device else {}
     if "hostname" in own or (own and "vendor-data" in names):  # a host name in either overrides the one above

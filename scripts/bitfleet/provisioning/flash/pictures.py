@@ -24,8 +24,8 @@ from bitfleet.provisioning.flash import FlashError
 from bitfleet.provisioning.flash.boot_partition import BootPartition, Inside
 from bitfleet.provisioning.flash.pi_os import BOARD_FOLDER
 
-# --- Needed files ---
-# Finds the files of a picture folder that an agent needs, by trying the agent's own reader without the others.
+# --- The files that an agent needs ---
+# They are found by trying the agent's own reader without the others.
 #
 # No list of suffixes could tell: the reader opens every table to see whether it has labels, and a neighbouring folder
 # can change what the classes are.
@@ -132,7 +132,7 @@ def _is_picture(path: Path) -> bool:
 
 # --- The zip file ---
 
-FILE: Final = "pictures.zip"
+PICTURES_FILE: Final = "pictures.zip"
 MOST_BYTES: Final = 500_000_000
 """The whole boot partition of Raspberry Pi OS is hardly larger."""
 _SPARE_BYTES: Final = 100_000
@@ -149,7 +149,7 @@ class Packed:
 
 
 @contextmanager
-def packed(data: Path | None, file: BootFile) -> Iterator[Packed]:
+def packed_pictures(data: Path | None, file: BootFile) -> Iterator[Packed]:
     """Pack what an agent needs of a folder or zip file. Raises FlashError or DataError."""
     if data is None:
         yield Packed()
@@ -171,7 +171,7 @@ def packed(data: Path | None, file: BootFile) -> Iterator[Packed]:
         raise FlashError(f"--data {data}: {size_bytes / 1e6:,.0f} MB do not fit on {room}: {_REMEDY}")
     compression = ZIP_DEFLATED if is_zipped else ZIP_STORED
     with temporary_folder() as folder:
-        with ZipFile(archive := folder / FILE, "w", compression, strict_timestamps=False) as opened:
+        with ZipFile(archive := folder / PICTURES_FILE, "w", compression, strict_timestamps=False) as opened:
             for name in needed:
                 opened.write(source / name, name)
             if unstated_names(source):
@@ -179,15 +179,15 @@ def packed(data: Path | None, file: BootFile) -> Iterator[Packed]:
         yield Packed(archive, sorted(set(names) - set(needed)))
 
 
-def put(boot: BootPartition, archive: Path | None, file: BootFile) -> BootFile:
+def put_pictures(boot: BootPartition, archive: Path | None, file: BootFile) -> BootFile:
     """Copy the zip file, if there is one, and return the boot file that names it."""
     if archive is None:
         return file
     if isinstance(boot, Inside):  # a mounted card is checked as a whole
-        replaced_bytes = len(boot.read(FILE)) if FILE in boot.names() else 0
+        replaced_bytes = len(boot.read(PICTURES_FILE)) if PICTURES_FILE in boot.names() else 0
         require_room(archive.stat().st_size + _SPARE_BYTES - replaced_bytes - boot.free_bytes())
-    boot.write(FILE, archive)
-    return replace(file, settings={**file.settings, "data": f"{BOARD_FOLDER}/{FILE}"})
+    boot.write(PICTURES_FILE, archive)
+    return replace(file, settings={**file.settings, "data": f"{BOARD_FOLDER}/{PICTURES_FILE}"})
 
 
 def require_room(lacking_bytes: int) -> None:

@@ -46,8 +46,8 @@ def _plain(member: tarfile.TarInfo) -> tarfile.TarInfo:
     return member
 
 
-# --- Release key ---
-# The release key signs over-the-air updates of the agent. It consists of two files of hexadecimal digits.
+# --- The release key ---
+# It signs over-the-air updates of the agent. It consists of two files of hexadecimal digits.
 #
 #     release.key   bitfleet-release-private-key 9d61b19d…   signs; keep it off the fleet's machines
 #     release.pub   d75a9801…                                goes to every device

@@ -106,7 +106,7 @@ EXTRAS: Final = {"": ("edge",), "aggregator-": ("leaves", "notify")}
 """The extras of the agent and of the aggregator's image, by the prefix of their lock files."""
 
 
-def check_tools() -> None:
+def _check_tools() -> None:
     if missing := [tool for tool in TOOLS if find_spec(tool) is None]:
         reason = f"building the agent needs the extra 'package' ({missing[0]} is not installed)"
         raise PackageError(f"{reason}; {how_to_install('package')}")
@@ -130,7 +130,7 @@ def requirements(extras: Iterable[str]) -> list[str]:
 
 def build(folder: Path, target: Target) -> None:
     """Make the slot in `folder`, which is emptied first."""
-    check_tools()
+    _check_tools()
     shutil.rmtree(folder, ignore_errors=True)
     libraries.install_libraries(LOCKS / f"{target.architecture}.txt", target, folder / "site")
     build_own(folder, target)

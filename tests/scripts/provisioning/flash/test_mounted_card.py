@@ -142,7 +142,7 @@ def test_pictures_that_do_not_fit_on_an_image_are_rejected_with_the_excess(tmp_p
     boot = find(card(tmp_path / "card.img", PI_OS))
     (archive := tmp_path / "pictures.zip").write_bytes(bytes(boot.free_bytes() + 2_500_000))
     with pytest.raises(FlashError, match="--data does not fit: the boot partition is 3 MB too small"):
-        pictures.put(boot, archive, BootFile("https://192.168.1.9:8700", "bf1.secret.print"))
+        pictures.put_pictures(boot, archive, BootFile("https://192.168.1.9:8700", "bf1.secret.print"))
 
 
 @pytest.mark.processes

@@ -11,7 +11,7 @@ from support.inputs.photographs import photographs
 
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.system.first_boot import BootFile
-from bitfleet.provisioning.flash.pictures import packed
+from bitfleet.provisioning.flash.pictures import packed_pictures
 
 Files = Mapping[str, str | bytes | None]
 """None stands for a picture."""
@@ -67,7 +67,7 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_only_the_needed_files_are_packed(tmp_path: Path, needed: Files, unneeded: Files, is_zipped: bool) -> None:
     write(data := tmp_path / "data", {**needed, **unneeded, **PRIVATE})
     source = Path(make_archive(str(data), "zip", data)) if is_zipped else data
-    with packed(source, BOOT_FILE) as found, ZipFile(found.archive) as archive:
+    with packed_pictures(source, BOOT_FILE) as found, ZipFile(found.archive) as archive:
         assert {name: archive.read(name) for name in archive.namelist()} == {
             name: (data / name).read_bytes() for name in needed
         }
@@ -79,6 +79,6 @@ def test_a_card_does_not_vouch_for_a_class_name_without_an_encoding(tmp_path: Pa
     write(tmp_path / "set", FOLDERS | {"GlXser/e.png": None})
     archive = Path(make_archive(str(tmp_path / "set"), "zip", tmp_path / "set"))
     archive.write_bytes(archive.read_bytes().replace(b"GlXser", "Gläser".encode("cp850")))
-    with packed(archive, BOOT_FILE) as card:
+    with packed_pictures(archive, BOOT_FILE) as card:
         assert learned_labels(card.archive) == ["cat", "cat", "dog", "dog"]
         assert "does not state the encoding" in open_source(card.archive).left_out[0]
