@@ -1,32 +1,33 @@
-"""The camera's classifier, which learns from new labels within seconds, and its cross-validation.
+"""A question's classifier on the camera, which follows new labels within seconds.
 
-It is the device's own (`protocol.classifier.site`): the fleet's classifier, adapted to the camera's labels. Once the
-agent has learned from the same labels, the camera uses the agent's result (`agents_classifier`). Without a fleet, it
-is solved from the labels alone.
+It is learned and validated as the agent's is (`edge.inference.classifier.learner`): adapted from the fleet's, or solved
+from the labels alone if there is no fleet. Unlike the agent, the camera adds classes that the fleet does not know yet.
 
-It is evaluated by the fleet's rule (`protocol.classifier.held_out`): each picture is classified without the labels of
-its fold. Decisions use probabilities at a fixed scale. The confidence that is shown is fitted on those folds.
+Decisions use probabilities at a fixed scale. The confidence that is shown is fitted to the validation.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from math import inf
-from typing import Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.edge.camera.model import Outputs
+from bitfleet.datasets.groups import Groups
+from bitfleet.edge.camera.model import Model, Outputs
 from bitfleet.edge.camera.similarity import appearance, distances
+from bitfleet.edge.inference.classifier.feature_cache import Features
+from bitfleet.edge.inference.classifier.learner import NEVER, Mask, SiteLearner
+from bitfleet.edge.inference.session import PersonalClassifier
 from bitfleet.protocol.classifier.confidence import UNKNOWN, fitted_scale, spans_folds, usual_scale
-from bitfleet.protocol.classifier.feature_sums import FOLDS, Int64
+from bitfleet.protocol.classifier.feature_sums import Int64
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.classifier.linear import LinearClassifier, softmax
-from bitfleet.protocol.classifier.ridge import SHARPNESS, Dual, Float64, Rows
+from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, SHARPNESS, Float64
 from bitfleet.protocol.classifier.site import Adapter
 from bitfleet.protocol.model.precision import Float32
-
-Mask = npt.NDArray[np.bool_]
 
 NEIGHBOURS: Final = 3
 FAMILIAR_PERCENT: Final = 97
@@ -39,15 +40,12 @@ MIN_FAMILIAR: Final = 20
 """With fewer labelled pictures, nothing is called unknown."""
 
 
-@dataclass(frozen=True)
-class Labelled:
-    """Labelled pictures: features, class names and folds. `roots` is that of the `Model`, `held_back` of `Groups`."""
+class Labelled(NamedTuple):
+    """Labelled pictures: their records in the feature cache, their class names, and their folds."""
 
-    x_NI: Float32
+    records: npt.NDArray[Any]
     names: Sequence[str]
-    folds_N: Int64
-    roots: int = 0
-    held_back: str = ""
+    groups: Groups
 
 
 @dataclass(frozen=True)
@@ -67,17 +65,15 @@ class Familiar:
     layout_limit: float = inf
 
     @classmethod
-    def of(cls, labelled: Labelled, classes: Sequence[str]) -> Self | None:
-        if len(labelled.names) < MIN_FAMILIAR:
+    def of(cls, x_NI: Float32, labels_N: Int64, groups: Groups, classes: int, roots: int) -> Self | None:
+        if len(x_NI) < MIN_FAMILIAR:
             return None
-        x_NI = labelled.x_NI
-        roots = labelled.roots
-        is_twin_NN = labelled.folds_N[:, None] == labelled.folds_N
+        is_twin_NN = groups.folds_N[:, None] == groups.folds_N
         looks_N, layouts_N = (_nearest(np.where(is_twin_NN, np.inf, each)) for each in _differences(x_NI, x_NI, roots))
         if not np.isfinite(looks_N).all():
             return None
-        has_enough_K = np.array([labelled.names.count(name) >= NEIGHBOURS for name in classes])
-        uses_layout = roots and labelled.held_back
+        has_enough_K = np.bincount(labels_N, minlength=classes) >= NEIGHBOURS
+        uses_layout = roots and groups.held_back
         layout_limit = LAYOUT_TIMES * float(np.percentile(layouts_N, LAYOUT_PERCENT)) if uses_layout else inf
         return cls(x_NI, float(np.percentile(looks_N, FAMILIAR_PERCENT)), has_enough_K, roots, layout_limit)
 
@@ -127,7 +123,6 @@ class Classifier:
     layer_KJ: Float64 | None = None
     familiar: Familiar | None = None
     validation: Validation | None = field(default=None, repr=False)
-    uses_fleet: bool = True
     factor: float = 1.0
     outputs: tuple[str, ...] = ()
 
@@ -149,12 +144,6 @@ class Classifier:
         is_class_KO = np.array(self.classes)[:, None] == np.array(self.outputs)
         return np.asarray(np.logaddexp.reduce(np.where(is_class_KO, logits_O, -np.inf), axis=1)[None])
 
-    def classify(self, outputs: Outputs) -> Float32:
-        """Return the probability of each of `answers`."""
-        if self.layer_KJ is None:
-            return np.append(softmax(self.logits(outputs))[0], 0).astype(np.float32)
-        return self.classify_features(outputs.features_I[None])[0]
-
     def classify_features(self, x_NI: Float32) -> Float32:
         """Return float32[N, len(answers)]. Requires `layer_KJ`."""
         p_NK = softmax(self._logits_of(x_NI))
@@ -168,67 +157,115 @@ class Classifier:
         return LinearClassifier(self.classes, layer_OJ=self.layer_KJ).logits(x_NI)
 
 
+@dataclass(frozen=True)
+class Candidates:
+    """What the camera has learned for a question.
+
+    Attributes:
+        own: adapted from the fleet's classifier, or learned alone. None if fewer than two classes are known.
+        common: the fleet's as it is, if that knows all classes.
+        keeps_common: whether that has won the validation.
+    """
+
+    own: Classifier | None
+    common: Classifier | None = None
+    keeps_common: bool = False
+
+    @property
+    def best(self) -> Classifier | None:
+        return self.common if self.keeps_common else self.own
+
+    def as_agent(self, agents: PersonalClassifier, model: Model, outputs: Sequence[str]) -> Classifier | None:
+        """Follow the agent, if its classifier covers the classes. `outputs` is that of `Names`."""
+        if self.own is None or not len(agents.labels_K):
+            return self.common or self.own
+        is_class_CK = np.array(self.own.classes)[:, None] == np.array(outputs)[agents.labels_K]
+        if not is_class_CK.any(axis=1).all():
+            return self.best
+        return replace(self.own, layer_KJ=is_class_CK @ _for_real_features(agents, model))
+
+
+def _for_real_features(agents: PersonalClassifier, model: Model) -> Float64:
+    """Undo `protocol.classifier.site_file.for_stored_features`."""
+    layer_KJ = agents.layer_KJ.astype(np.float64) / model.factor
+    layer_KJ[:, -1] += layer_KJ[:, :-1].sum(axis=1) * model.scale.zero
+    layer_KJ[:, :-1] /= model.scale.step
+    return layer_KJ
+
+
 def fit(
-    labelled: Labelled, titles: Sequence[str], fleet: HeldOut | None, folds: int = FOLDS, factor: float = 1.0
-) -> Classifier | None:
-    """Return the classifier, or None if fewer than two classes are known.
+    model: Model, labelled: Labelled, outputs: Sequence[str] = (), fleet: HeldOut | None = None, fleet_pictures: int = 0
+) -> Candidates:
+    """Learn a question.
 
     Args:
+        model: the one that has computed the features.
         labelled: the device's pictures.
-        titles: the question's class for each of the model's outputs, or an empty string.
-        fleet: the model's held-out classifiers, if the device has them.
-        folds: how many folds to evaluate on.
-        factor: that of the model.
+        outputs: the question's class for each of the model's outputs, or an empty string.
+        fleet: the model's held-out classifiers for these classes, if the device has them.
+        fleet_pictures: how many pictures they were solved from.
     """
-    own = tuple(sorted(set(labelled.names)))
-    if fleet is not None and own:
-        theirs = [titles[label] for label in fleet.labels_K.tolist()]
-        classes = (*theirs, *(name for name in own if name not in theirs))
-        if len(classes) > 1:
-            start = fleet.mixed(np.arange(len(classes)), np.eye(len(classes), len(theirs), dtype=np.float32))
-            return _learned(labelled, classes, folds, start)
-    return _learned(labelled, own, folds) if len(own) > 1 else Classifier.of_model(titles, factor)
+    theirs = [outputs[label] for label in fleet.labels_K.tolist()] if fleet else []
+    classes = (*theirs, *sorted(set(labelled.names).difference(theirs)))
+    if labelled.names and len(classes) >= LEAST_CLASSES:
+        with suppress(np.linalg.LinAlgError):  # all features are 0
+            fitter = _Fitter(model, labelled, classes)
+            return fitter.adapt(fleet, fleet_pictures) if fleet else Candidates(fitter.solve_alone())
+    return Candidates(Classifier.of_model(outputs, model.factor))
 
 
-def _solver(rows: Rows, roots: int, fleet: HeldOut | None) -> Callable[[Int64, int | None], Float64]:
-    """Return a function that learns from some of the rows. With a fold, it starts from that fold's classifier."""
-    if fleet is None:
-        dual = Dual(rows.x_RJ, roots)
-        y_NK = rows.labels_R[:, None] == np.unique(rows.labels_R)
-        return lambda used_M, _: dual.solve(y_NK[used_M], used_M)
-    adapter = Adapter(fleet, 1.0, roots)
+class _Fitter:
+    """Gives the learner a question's pictures, labelled by their positions in `classes`."""
 
-    def adapted(used_M: Int64, fold: int | None) -> Float64:
-        start_KJ = None if fold is None else fleet.layers_FKJ[fold].astype(np.float64)
-        return adapter.adapted(Rows(rows.x_RJ[used_M], rows.labels_R[used_M], rows.folds_R[used_M]), start_KJ)
+    def __init__(self, model: Model, labelled: Labelled, classes: tuple[str, ...]) -> None:
+        self._model = model
+        self._classes = classes
+        self._labels_K = np.arange(len(classes))
+        self._labels_N = np.array([classes.index(name) for name in labelled.names])
+        self._groups = labelled.groups
+        self._x_NI = model.scale.real(labelled.records["values"])
+        self._familiar = Familiar.of(self._x_NI, self._labels_N, self._groups, len(classes), model.roots)
+        features = Features(labelled.records, np.arange(len(labelled.names)), self._labels_N, groups=self._groups)
+        self._learner = SiteLearner(model, features)
 
-    return adapted
+    def solve_alone(self) -> Classifier:
+        learner = self._learner
+        folds_N = self._groups.folds_N
+        is_judged_N = spans_folds(self._labels_N, folds_N) & (folds_N < self._model.folds)
+        with_half = learner.validate_alone(self._labels_K, halved=True)
+        return self._classifier(learner.solve_alone(), learner.validate_alone(self._labels_K), with_half, is_judged_N)
+
+    def adapt(self, fleet: HeldOut, fleet_pictures: int) -> Candidates:
+        """The fleet's classes come first. The others start without weights."""
+        learner = self._learner
+        start = fleet.mixed(self._labels_K, np.eye(len(self._classes), len(fleet.labels_K), dtype=np.float32))
+        adapter = Adapter(start, self._model.unit, self._model.roots)
+        common = learner.validate_common(start, fleet_pictures)
+        adapted = learner.validate_adapted(adapter, common)
+        with_half = learner.validate_adapted(adapter, common, halved=True)
+        own = self._classifier(adapter.adapted(learner.own), adapted, with_half, learner.is_judged(adapted))
+        if len(self._classes) > len(fleet.labels_K):
+            return Candidates(own)
+        as_it_is = self._classifier(start.whole(), common, with_half, learner.is_judged(common))
+        return Candidates(own, as_it_is, learner.prefers_common(common, adapted))
+
+    def _classifier(self, layer_KJ: Float64, held_out: HeldOut, with_half: HeldOut, is_judged_N: Mask) -> Classifier:
+        """Count the results of the validation, and fit the confidence to them."""
+        folds_N = self._groups.folds_N
+        rows_M = np.flatnonzero(is_judged_N)
+        validation = None
+        scale = usual_scale(len(self._classes))
+        if len(rows_M) and len(set(folds_N.tolist())) > 1:
+            logits_MK = held_out.logits(self._x_NI, folds_N)[rows_M]
+            right, right_with_half = (
+                int(self._learner.is_correct(each)[rows_M].sum()) for each in (held_out, with_half)
+            )
+            validation = Validation(rows_M, softmax(logits_MK), right, right_with_half)
+            fitted = fitted_scale(_scores(logits_MK), self._labels_N[rows_M])
+            scale = fitted if self._groups.held_back else min(fitted, scale)
+        return Classifier(self._classes, layer_KJ, self._familiar, validation, scale / SHARPNESS)
 
 
-def _learned(labelled: Labelled, classes: tuple[str, ...], folds: int, fleet: HeldOut | None = None) -> Classifier:
-    """Solve a classifier, from zero or from the `fleet`'s, and cross-validate it."""
-    x_NJ = np.column_stack([labelled.x_NI, np.ones(len(labelled.names))])
-    folds_N = labelled.folds_N
-    labels_N = np.array([classes.index(name) for name in labelled.names])
-    solve = _solver(Rows(x_NJ, labels_N, folds_N), labelled.roots, fleet)
-    layer_KJ = solve(np.arange(len(x_NJ)), None)
-    is_judged_N = spans_folds(labels_N, folds_N)
-    if fleet is not None:
-        is_judged_N |= fleet.has_weights_FK[folds_N, labels_N]
-    rows_M = np.flatnonzero(is_judged_N & (folds_N < folds))
-    validation = None
-    scale = usual_scale(len(classes))
-    if len(set(folds_N.tolist())) > 1 and len(rows_M):
-        scores_2NK = np.zeros((2, len(folds_N), len(classes)), np.float32)
-        for fold in set(folds_N[rows_M].tolist()):
-            others_M = np.flatnonzero(folds_N != fold)
-            by_fold_M = others_M[np.argsort((folds_N[others_M] - fold) % FOLDS, kind="stable")]
-            for scores_NK, used_M in zip(scores_2NK, (others_M, by_fold_M[: (len(others_M) + 1) // 2]), strict=True):
-                scores_NK[folds_N == fold] = x_NJ[folds_N == fold] @ solve(used_M, fold).T
-        right, with_half = (scores_2NK[:, rows_M].argmax(axis=2) == labels_N[rows_M]).sum(axis=1).tolist()
-        validation = Validation(rows_M, softmax(scores_2NK[0, rows_M]), right, with_half)
-        fitted = fitted_scale(scores_2NK[0, rows_M].astype(np.float64) / SHARPNESS, labels_N[rows_M])
-        scale = fitted if labelled.held_back else min(fitted, scale)
-    return Classifier(
-        classes, layer_KJ, Familiar.of(labelled, classes), validation, fleet is not None, scale / SHARPNESS
-    )
+def _scores(logits_MK: Float32) -> Float64:
+    """A class that a fold has not seen gets the score of any wrong class, or it would decide the scale by itself."""
+    return np.where(logits_MK > NEVER / 2, logits_MK, 0).astype(np.float64) / SHARPNESS

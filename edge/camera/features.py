@@ -4,9 +4,10 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 
 from bitfleet.datasets import DataError
 from bitfleet.datasets.picture_file import read_picture
@@ -28,6 +29,7 @@ class Features:
     def __init__(self, state_dir: Path, model: Model | None = None) -> None:
         self.key, self.roots, self.alike = (model.key, model.roots, model.alike) if model else (b"", 0, ALIKE)
         self._scale = model.scale if model else None
+        self._record = model.record if model else None
         self._cache = None
         self._added = 0
         self._failed: set[str] = set()
@@ -64,20 +66,24 @@ class Features:
         except OSError:
             self._failed.add(picture.stamp)
 
-    def of(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
-        """Return the pictures whose features are known, with their features float32[N, I]."""
-        if self._cache is None or self._scale is None:
-            return [], np.empty((0, 0), np.float32)
+    def records(self, pictures: Sequence[Picture]) -> tuple[list[Picture], npt.NDArray[Any]]:
+        """Return the pictures whose features are known, with their records (`FeatureModel.record`)."""
+        if self._cache is None:
+            return [], np.empty(0, self._record)
         known, records = self._cache.find([_stamp(each) for each in pictures])
-        return [pictures[at] for at in known], self._scale.real(records["values"])
+        return [pictures[at] for at in known], records
+
+    def of(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
+        """Like `records`, but with their features float32[N, I]."""
+        if self._scale is None:
+            return [], np.empty((0, 0), np.float32)
+        known, records = self.records(pictures)
+        return known, self._scale.real(records["values"])
 
     def appearances(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
         """Like `of`, but for comparing pictures with each other."""
         known, x_NI = self.of(pictures)
         return known, appearance(x_NI, self.roots)
-
-    def at_night(self, known: Sequence[Picture]) -> list[bool]:
-        return self._cache.find([_stamp(each) for each in known])[1]["grey"].tolist() if self._cache else []
 
     @property
     def needs_tidying(self) -> bool:

@@ -5,6 +5,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from hashlib import sha256
 from itertools import chain, count, islice, zip_longest
 from pathlib import Path
@@ -15,11 +16,10 @@ import numpy as np
 from bitfleet.common.memory import release_memory
 from bitfleet.datasets import captures
 from bitfleet.datasets.groups import Groups, groups_of
-from bitfleet.edge.camera import agents_classifier
-from bitfleet.edge.camera.classifier import Classifier, Labelled, fit
+from bitfleet.edge.camera.classifier import Candidates, Classifier, Labelled, fit
 from bitfleet.edge.camera.features import Features
 from bitfleet.edge.camera.library import Library, Picture
-from bitfleet.edge.camera.model import Installed, Model, Outputs, fleet_classifiers
+from bitfleet.edge.camera.model import FleetClassifiers, Installed, Model, Outputs, fleet_classifiers
 from bitfleet.edge.camera.names import Corrections, FleetClasses, Names
 from bitfleet.edge.camera.network import FETCHING, Fetcher
 from bitfleet.edge.camera.review import History, Review
@@ -31,7 +31,6 @@ from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.protocol.classifier import confidence
 from bitfleet.protocol.classifier.class_names import is_left_unlabelled, positions, simplified
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, LinearClassifier, Predictions
-from bitfleet.protocol.model.precision import Float32, UInt8
 from bitfleet.protocol.wire.spending import Use
 
 log = logging.getLogger(__name__)
@@ -78,13 +77,8 @@ class Knowledge:
         familiar = self.classifier.familiar
         if familiar is not None and familiar.classes_K[logits_1K.argmax()]:
             return LinearClassifier(names, familiar).decide(logits_1K, features_1I, None, min_confidence)
-        return LinearClassifier(names, self.rule).decide(logits_1K, _codes(model, features_1I), None, min_confidence)
-
-    def classify(self, outputs: Outputs, model: Model) -> Float32:
-        """Return what `predict` does as the probability of each class, and last that of `unknown`."""
-        predictions = self.predict(outputs, model)
-        is_unknown = predictions.answers_N[0] == UNKNOWN_ANSWER
-        return np.append(predictions.probabilities_NO[0] * (not is_unknown), is_unknown).astype(np.float32)
+        codes_1I = model.stored(features_1I).astype(np.uint8)
+        return LinearClassifier(names, self.rule).decide(logits_1K, codes_1I, None, min_confidence)
 
 
 _NOTHING: Final = Knowledge()
@@ -94,9 +88,18 @@ class _Lesson(NamedTuple):
     """All that a question's classifier depends on."""
 
     model: Path
-    held_out: bytes
+    fleet: FleetClassifiers
     names: Names
     pictures: list[Picture]
+
+
+class _Fitted(NamedTuple):
+    """What a lesson has taught. `facts` widen the model's rule for `unknown` to its pictures."""
+
+    lesson: _Lesson
+    candidates: Candidates
+    review_of: Callable[[Classifier], Review | None]
+    facts: dict[str, str]
 
 
 class Learner:
@@ -141,7 +144,7 @@ class Learner:
         self._lessons: dict[str, _Lesson] = {}
         self._learned: dict[str, _Lesson] = {}
         self._backlog: list[Picture] = []
-        self._last_fitted: dict[str, _Lesson] = {}
+        self._fitted: dict[str, _Fitted] = {}
         self._agents_stamp: tuple[int, int] | None = None
         self._scan_cpu_s = 0.0
         self._checked_s = self._scanned_s = self._load_at_s = float("-inf")
@@ -205,11 +208,11 @@ class Learner:
     def _can_wait(self, question: str) -> bool:
         """Whether only the model is new, and there is a classifier for all classes meanwhile."""
         lesson = self._lessons[question]
-        last = self._last_fitted.get(question)
+        last = self._fitted.get(question)
         known = self.of(question)
         if last is None or known.classifier is None:
             return False
-        has_same_labels = last.pictures == lesson.pictures and last.names == lesson.names
+        has_same_labels = last.lesson.pictures == lesson.pictures and last.lesson.names == lesson.names
         return has_same_labels and set(known.classes) <= set(known.classifier.answers)
 
     def least_useful(self, waiting: Sequence[Picture]) -> list[Picture]:
@@ -245,16 +248,13 @@ class Learner:
                 self.features = Features(self._state_dir, self.model)
                 self._learned = {}
             self._plan(self.model)
-            if (stamp := agents_classifier.stamp(self.model)) != self._agents_stamp:
+            if (stamp := self.model.agents_stamp()) != self._agents_stamp:
                 self._agents_stamp = stamp
-                if stamp is None:
-                    self._learned = {}
-                for question in self._learned:
-                    self._use_agents_classifier(self.model, question)
+                self._publish(self.model, self._learned)
 
     def _plan(self, model: Model) -> None:
         """Find out what each question has to learn. Its names apply immediately."""
-        self.fleet, held_out = self._installed.fleet(model)
+        self.fleet, classifiers = self._installed.fleet(model)
         self.library.follow_fleet(self.fleet.known or self.fleet.titles)
         self.corrections.tidy(self.fleet, {each.label for each in self.library.labelled()})
         lessons = {}
@@ -264,7 +264,7 @@ class Learner:
             known = self.of(question)
             labelled = self.library.labelled(question)
             own = [each for each in labelled if names.title(each.answer) and not self._is_unsorted(each)]
-            lessons[question] = _Lesson(model.path, held_out, names, sample(own))
+            lessons[question] = _Lesson(model.path, classifiers, names, sample(own))
             classes = tuple(sorted({*names.outputs, *(names.title(each.answer) for each in own)} - {""}))
             if known.classifier is None and model.has_logits and question not in self._learned:
                 classifier = Classifier.of_model(names.outputs, model.factor)
@@ -274,6 +274,7 @@ class Learner:
         self._lessons = lessons
         self._knowledge = knowledge
         self._learned = {question: each for question, each in self._learned.items() if question in lessons}
+        self._fitted = {question: each for question, each in self._fitted.items() if question in lessons}
         sampled = (each for lesson in lessons.values() for each in lesson.pictures)
         self._backlog = self.features.missing([*self.library.waiting(), *sampled])
 
@@ -315,39 +316,38 @@ class Learner:
 
     def _fit(self, model: Model, question: str) -> None:
         lesson = self._learned[question] = self._lessons[question]
-        self._last_fitted[question] = lesson
-        names, (pictures, x_NI) = lesson.names, self.features.of(lesson.pictures)
+        names = lesson.names
+        pictures, records = self.features.records(lesson.pictures)
         titles = [names.title(each.answer) for each in pictures]
         groups = self._groups(pictures)
-        labelled = Labelled(x_NI, titles, groups.folds_N, model.roots, groups.held_back)
-        fleet = fleet_classifiers(lesson.held_out, names.outputs, model.facts)
-        classifier = fit(labelled, names.outputs, fleet, model.folds, model.factor)
-        at_night = self.features.at_night(pictures)
-        review = Review.of(classifier, pictures, titles, at_night, groups) if classifier else None
-        if review is not None:
-            self.history(question).add(review.accuracy, time.time())
-        rule = confidence.parse_unknown_rule(
-            model.facts | confidence.regions_for_site(model.facts, _codes(model, x_NI))
+        fleet = fleet_classifiers(lesson.fleet.data, names.outputs, model.facts)
+        candidates = fit(model, Labelled(records, titles, groups), names.outputs, fleet, lesson.fleet.pictures)
+        review_of = partial(
+            Review.of, pictures=pictures, names=titles, is_night=records["grey"].tolist(), groups=groups
         )
-        known = replace(self.of(question), classifier=classifier, review=review, rule=rule)
-        self._knowledge = self._knowledge | {question: known}
-        self._use_agents_classifier(model, question)
-        if _needs_logits(self.of(question)) and not model.has_logits:
-            self.model = None
-            self._load(self._paths)
+        facts = confidence.regions_for_site(model.facts, records["values"].astype(np.uint8))
+        self._fitted[question] = _Fitted(lesson, candidates, review_of, facts)
+        self._publish(model, [question])
         release_memory()
 
-    def _use_agents_classifier(self, model: Model, question: str) -> None:
-        """The agent also learns from flipped copies, from unlabelled pictures, and from more than `MAX_LEARNED`."""
-        known = self.of(question)
-        own = agents_classifier.read_current(model, self.library)
-        if own is None or known.classifier is None:
-            return
-        outputs = known.names.outputs
-        fleet = fleet_classifiers(self._lessons[question].held_out, outputs, model.facts)
-        classifier = agents_classifier.with_weights(known.classifier, own, model, outputs, fleet)
-        rule = confidence.parse_unknown_rule({**model.facts, **own.facts})
-        self._knowledge = self._knowledge | {question: replace(known, classifier=classifier, rule=rule)}
+    def _publish(self, model: Model, questions: Collection[str]) -> None:
+        """Answer with what has been fitted, or like the agent once that has learned from the same labels.
+
+        The agent also learns from flipped copies, from unlabelled pictures, and from more than `MAX_LEARNED`.
+        """
+        agents = model.agents_classifier(self.library)
+        for question in questions:
+            lesson, candidates, review_of, facts = self._fitted[question]
+            classifier = candidates.as_agent(agents, model, lesson.names.outputs) if agents else candidates.best
+            review = review_of(classifier) if classifier else None
+            if review is not None:
+                self.history(question).add(review.accuracy, time.time())
+            rule = confidence.parse_unknown_rule({**model.facts, **(agents.facts if agents else facts)})
+            known = replace(self.of(question), classifier=classifier, review=review, rule=rule)
+            self._knowledge = self._knowledge | {question: known}
+        if not model.has_logits and any(_needs_logits(self.of(question)) for question in questions):
+            self.model = None
+            self._load(self._paths)
 
     def _groups(self, some: Sequence[Picture]) -> Groups:
         """Group all labelled pictures as the agent does, so that the fleet's folds fit. Return `some` of them."""
@@ -359,10 +359,6 @@ class Learner:
         found = groups_of(paths, labels_N, self._state_dir / WORK_FOLDER / captures.LOOKS_FILE, decodes=False)
         wanted = {each: at for at, each in enumerate(every)}
         return found.take(np.array([wanted[each] for each in some]))
-
-
-def _codes(model: Model, features_NI: Float32) -> UInt8:
-    return model.stored(features_NI).astype(np.uint8)
 
 
 def _needs_logits(known: Knowledge) -> bool:

@@ -10,13 +10,22 @@ from typing import NamedTuple, Self
 import numpy as np
 
 from bitfleet.common.memory import release_memory
+from bitfleet.datasets.site_pictures import digest_of_labels
+from bitfleet.edge.camera.library import Library
 from bitfleet.edge.camera.names import FleetClasses
 from bitfleet.edge.camera.network import NETWORK_FOLDER
 from bitfleet.edge.camera.similarity import alike
 from bitfleet.edge.inference.backend import InUse
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
-from bitfleet.edge.inference.session import ModelRefused, Opener, class_names_in, session_of
+from bitfleet.edge.inference.runtime import SLOTS_FILE, file_stamp, model_path, read_slots
+from bitfleet.edge.inference.session import (
+    PERSONAL_SUFFIX,
+    ModelRefused,
+    Opener,
+    PersonalClassifier,
+    class_names_in,
+    session_of,
+)
 from bitfleet.edge.storage import journal
 from bitfleet.edge.storage.files import (
     CAMERA_FOLDER,
@@ -32,7 +41,6 @@ from bitfleet.protocol.classifier.class_names import decode_same
 from bitfleet.protocol.classifier.confidence import factor_of
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.errors import ProtocolError
-from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Float32, UInt8
 
 log = logging.getLogger(__name__)
@@ -49,7 +57,6 @@ class Model(FeatureModel):
     """A model file, which is not loaded until `load` or `share` is called.
 
     Attributes:
-        roots: how many features come before the layout; 0 if there is none (`protocol.model.feature_layers`).
         alike: the distance up to which two pictures show the same (`similarity`).
         titles: the class name of each output; empty for an output without a class.
         factor: what the file's logits were multiplied by, to calibrate them (`protocol.classifier.confidence`).
@@ -58,7 +65,6 @@ class Model(FeatureModel):
 
     def __init__(self, path: Path, threads: int = 1, opener: Opener = session_of) -> None:
         super().__init__(path, threads, opener)
-        self.roots = roots_of(self.network)
         self.input_shape = self.network.input_shape
         self.has_logits = False
         self.alike = alike(self.network, self.precision.activation_bits)
@@ -79,10 +85,27 @@ class Model(FeatureModel):
         stored_1I, logits_1O = self.extractor.with_logits(picture_CHW[None])
         return Outputs(self.scale.real(stored_1I[0]), logits_1O[0])
 
+    def agents_stamp(self) -> tuple[int, int] | None:
+        """Return a value that changes whenever the agent has learned its own classifier again."""
+        return file_stamp(self.path.with_suffix(PERSONAL_SUFFIX))
+
+    def agents_classifier(self, library: Library) -> PersonalClassifier | None:
+        """Return None unless the agent has learned from exactly the labels that the library has now."""
+        own = PersonalClassifier.read(self.path.with_suffix(PERSONAL_SUFFIX))
+        is_current = own and own.labelled == digest_of_labels(Path(each.name) for each in library.labelled())
+        return own if is_current else None
+
     def stored(self, features_I: Float32) -> Float32:
         """Undo `scale`."""
         values_I = features_I / self.scale.step + self.scale.zero
         return values_I if self.precision.is_float else np.rint(values_I)
+
+
+class FleetClassifiers(NamedTuple):
+    """A model's encoded held-out classifiers, and how many pictures they were solved from."""
+
+    data: bytes = b""
+    pictures: int = 0
 
 
 class Installed:
@@ -115,17 +138,18 @@ class Installed:
             raise ModelRefused("damaged, its SHA-256 does not match its name")
         return Model(path, self._backend.threads, partial(self._backend.open, self._state_dir, log.warning))
 
-    def fleet(self, model: Model) -> tuple[FleetClasses, bytes]:
-        """Return the fleet's classes, and the model's encoded held-out classifiers if the agent has downloaded them."""
+    def fleet(self, model: Model) -> tuple[FleetClasses, FleetClassifiers]:
+        """Return the fleet's classes, and the model's held-out classifiers if the agent has downloaded them."""
         classes = tuple[str, ...]()
-        data = b""
+        classifiers = FleetClassifiers()
         with suppress(OSError, journal.JournalError):
             record = journal.load((self._state_dir / JOURNAL_FILE).read_bytes())
             classes = () if self._file else record.classes
             evaluation = record.judgement
             if evaluation is not None and evaluation.model == model.path.stem:
                 data = read_if_intact(self._state_dir / WORK_FOLDER / HELD_OUT_FILE, evaluation.held_out)
-        return FleetClasses(classes, model.titles, decode_same(model.facts)), data
+                classifiers = FleetClassifiers(data, record.fleet_pictures)
+        return FleetClasses(classes, model.titles, decode_same(model.facts)), classifiers
 
 
 def fleet_classifiers(data: bytes, outputs: Sequence[str], facts: Mapping[str, str] | None = None) -> HeldOut | None:

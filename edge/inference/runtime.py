@@ -95,7 +95,7 @@ class Runtime:
         self._counting = threading.Lock()
         self._serving: Serving | None = None
         self._previous: ModelSlot | None = None
-        self._seen = _stamp(folder / SLOTS_FILE)
+        self._seen = file_stamp(folder / SLOTS_FILE)
 
     @classmethod
     def restore(
@@ -242,7 +242,7 @@ class Runtime:
     @property
     def behind(self) -> bool:
         """Whether another process has changed the folder."""
-        return _stamp(self._folder / SLOTS_FILE) != self._seen
+        return file_stamp(self._folder / SLOTS_FILE) != self._seen
 
     def follow(self) -> str:
         """Load the current model if another process has changed it.
@@ -251,7 +251,7 @@ class Runtime:
         """
         note = ""
         # Repeat if the folder changes during the load, because a newer model may have replaced the file.
-        while (stamp := _stamp(self._folder / SLOTS_FILE)) != self._seen:
+        while (stamp := file_stamp(self._folder / SLOTS_FILE)) != self._seen:
             self._seen = stamp
             note = self._take_over()
         return note
@@ -287,7 +287,7 @@ class Runtime:
         write_public(self._folder / SLOTS_FILE, json.dumps(slots, indent=1).encode())
         self._serving = serving
         self._previous = previous
-        self._seen = _stamp(self._folder / SLOTS_FILE)
+        self._seen = file_stamp(self._folder / SLOTS_FILE)
         keep = {slot.digest for slot in (serving.slot, previous) if slot is not None}
         for path in self._folder.iterdir():
             if path.suffix in {".onnx", PERSONAL_SUFFIX} and path.stem not in keep:
@@ -331,7 +331,7 @@ def model_path(folder: Path, digest: str) -> Path:
     return folder / f"{digest}.onnx"
 
 
-def _stamp(path: Path) -> tuple[int, int] | None:
+def file_stamp(path: Path) -> tuple[int, int] | None:
     """Return a value that changes whenever `path` is replaced, or None if it does not exist."""
     try:
         found = path.stat()

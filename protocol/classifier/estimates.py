@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 
 from bitfleet.protocol.classifier import ridge
-from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums
+from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, FeatureSums
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, NO_MATTER, Float64, Rows, regress
 
@@ -22,13 +22,11 @@ _BIAS_WEIGHT: Final = 0.05
 
 def without_own(
     held_out: HeldOut,
-    own: FeatureSums,
+    own: Rows | FeatureSums,
     of_fold: Callable[[int], FeatureSums],
     share: float,
     step: float,
     roots: int,
-    *,
-    rows: Rows | None = None,
 ) -> HeldOut:
     """Remove each fold's pictures from its classifier, which so far lacks only their labels.
 
@@ -41,30 +39,33 @@ def without_own(
 
     Args:
         held_out: the fleet's classifiers.
-        own: the sums of the device's pictures.
-        of_fold: returns the sums of those in one fold.
+        own: the device's pictures. If they are few, their rows give the same result sooner than their sums.
+        of_fold: returns the sums of those in one fold. Rows do not need it.
         share: the fraction of the fleet's pictures that the device has.
         step: as in `ridge.solve`.
         roots: as in `ridge.solve`.
-        rows: those behind `own`, if they are few. They give the same result sooner.
     """
-    folds = sorted({fold for _, fold in own.pictures})
+    pictures = own.pictures
+    folds = sorted({fold for _, fold in pictures})
     if len(folds) < 2 or share * NO_MATTER < 1:
         return held_out
-    others_J = np.sqrt(_BIAS_WEIGHT * (1 / share - 1) / own.count) * ridge.augmented(own)[-1]
-    if rows is None:
-        forget = _by_sums(ridge.products(own, roots, 1 / share) + np.outer(others_J, others_J), of_fold)
+    sums_J = own.sums_J if isinstance(own, Rows) else ridge.augmented(own)[-1]
+    count = sums_J[-1]
+    others_J = np.sqrt(_BIAS_WEIGHT * (1 / share - 1) / count) * sums_J
+    if isinstance(own, Rows):
+        forget = _by_rows(own, others_J, own.penalty(roots) / share)
     else:
-        forget = _by_rows(rows, others_J, rows.penalty(roots) / share)
-    unit_J = np.append(np.full(own.inputs, step * (1 << COARSENESS_BITS)), 1.0)
-    labels = held_out.labels_K.tolist()
+        forget = _by_sums(ridge.products(own, roots, 1 / share) + np.outer(others_J, others_J), of_fold)
+    unit_J = np.append(np.full(len(sums_J) - 1, step * (1 << COARSENESS_BITS)), 1.0)
     layers_FKJ = held_out.layers_FKJ.copy()
-    seen_K = np.array([max(1, own.of_label(label)) for label in labels])
+    labels = held_out.labels_K.tolist()
+    counts_FK = np.array([[pictures.get((label, fold), 0) for label in labels] for fold in range(FOLDS)])
+    seen_K = np.maximum(1, counts_FK.sum(axis=0))
     if share < 1:
-        seen_K = np.maximum(seen_K, class_shares(held_out) * own.count / share)
+        seen_K = np.maximum(seen_K, class_shares(held_out) * count / share)
     for fold in folds:
         w_JK = forget(fold, (layers_FKJ[fold] * unit_J).T)
-        left_K = np.maximum(1, seen_K - [own.pictures.get((label, fold), 0) for label in labels]) / seen_K
+        left_K = np.maximum(1, seen_K - counts_FK[fold]) / seen_K
         layers_FKJ[fold] = w_JK.T / unit_J / np.sqrt(left_K)[:, None]  # classes balanced again
     return replace(held_out, layers_FKJ=layers_FKJ)
 

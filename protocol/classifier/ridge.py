@@ -22,12 +22,10 @@ times 12, and a model file has the scale that suits the fleet's pictures (`proto
 not split into folds. Devices correct for that (`protocol.classifier.estimates`).
 
 A device that has the pictures themselves solves the same problem in its dual form (`Dual`), which is far smaller for a
-few hundred pictures. It can also correct the fleet's classifier: I. Kuzborskij, F. Orabona, "Stability and Hypothesis
-Transfer Learning", ICML 2013. With one picture per column of X and Y, and W as the classifier to start from,
-
-    argmin Σ |V·x − y|² + λ·|V − W|²    =    W + (Y − W·X)·(Xᵀ·X + λ·1)⁻¹·Xᵀ        λ = 3 · mean |x|²
+few hundred pictures.
 """
 
+from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
@@ -39,8 +37,6 @@ from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, Fe
 from bitfleet.protocol.classifier.held_out import HeldOut
 
 RIDGE: Final = 0.1
-NEARNESS: Final = 3.0
-"""Takes the place of `RIDGE` in a correction. Below 1, classes that the device lacks are no longer recognised."""
 SHARPNESS: Final = 12.0
 LAYOUT_RIDGE: Final = 0.3
 LAYOUT_SHARE: Final = 0.4
@@ -103,22 +99,17 @@ def solve(sums: FeatureSums, step: float, roots: int = 0) -> Solved:
 class Dual:
     """Solves on subsets of some pictures, given their features `x_NJ` with a 1 appended. `roots` is as in `solve`."""
 
-    def __init__(self, x_NJ: Float64, roots: int = 0, *, corrects: bool = False) -> None:
-        self._x_NJ = x_NJ
+    def __init__(self, x_NJ: Float64, roots: int = 0) -> None:
         self._v_NJ = _weighted(x_NJ, roots)
         self._products_NN = self._v_NJ @ x_NJ.T
-        ridge = (NEARNESS if corrects else RIDGE) * np.trace(self._products_NN) / len(x_NJ)
+        ridge = RIDGE * np.trace(self._products_NN) / len(x_NJ)
         self._products_NN[np.diag_indices(len(x_NJ))] += ridge
 
-    def solve(self, y_MK: npt.NDArray[Any], rows_M: npt.NDArray[np.int64], start_KJ: Float64 | None = None) -> Float64:
-        """Return the classifier for these pictures and their one-hot classes, or the corrected `start_KJ`."""
-        if start_KJ is None:
-            missing_MK = SHARPNESS * balance(y_MK.sum(axis=0)) * y_MK
-        else:
-            missing_MK = SHARPNESS * y_MK - self._x_NJ[rows_M] @ start_KJ.T
-        found_MK = np.linalg.solve(self._products_NN[np.ix_(rows_M, rows_M)], missing_MK)
-        change_KJ: Float64 = found_MK.T @ self._v_NJ[rows_M]
-        return change_KJ if start_KJ is None else start_KJ + change_KJ
+    def solve(self, y_MK: npt.NDArray[Any], rows_M: npt.NDArray[np.int64]) -> Float64:
+        """Return the classifier for these pictures and their one-hot classes."""
+        targets_MK = SHARPNESS * balance(y_MK.sum(axis=0)) * y_MK
+        found_MK = np.linalg.solve(self._products_NN[np.ix_(rows_M, rows_M)], targets_MK)
+        return np.asarray(found_MK.T @ self._v_NJ[rows_M])
 
 
 def balance(seen_K: Float64) -> Float64:
@@ -241,9 +232,25 @@ class Rows:
     def take(self, mask_R: npt.NDArray[np.bool_]) -> "Rows":
         return Rows(self.x_RJ[mask_R], self.labels_R[mask_R], self.folds_R[mask_R])
 
+    @property
+    def labels(self) -> tuple[int, ...]:
+        """The classes that have at least one picture, in ascending order."""
+        return tuple(np.unique(self.labels_R).tolist())
+
+    @property
+    def pictures(self) -> Counter[tuple[int, int]]:
+        """Picture counts by class and fold."""
+        is_picture_R = self.x_RJ[:, -1] > 0
+        return Counter(zip(self.labels_R[is_picture_R].tolist(), self.folds_R[is_picture_R].tolist(), strict=True))
+
+    @property
+    def sums_J(self) -> Float64:
+        """Σ x over the pictures, which ends with their number."""
+        return self.x_RJ[:, -1] @ self.x_RJ
+
     def penalty(self, roots: int) -> Float64:
         """Return each feature's λ."""
-        sums_J = self.x_RJ[:, -1] @ self.x_RJ
+        sums_J = self.sums_J
         return penalty(np.square(self.x_RJ[:, :-1]).sum(axis=0), sums_J[:-1], sums_J[-1], roots)
 
     def classifier(self, step: float, roots: int) -> Float64:
@@ -264,6 +271,8 @@ def regress(x_RJ: Float64, y_RK: Float64, penalty_I: Float64) -> Float64:
     weights_R = last_R / (last_R @ last_R)
     mean_I = weights_R @ x_RJ[:, :-1]
     root_I = np.sqrt(penalty_I)
-    z_RI = (x_RJ[:, :-1] - np.outer(last_R, mean_I)) / root_I
+    z_RI = np.outer(last_R, -mean_I)  # in place from here on, which saves a camera 3 MB
+    z_RI += x_RJ[:, :-1]
+    z_RI /= root_I
     w_IK = z_RI.T @ np.linalg.solve(z_RI @ z_RI.T + np.eye(len(z_RI)), y_RK) / root_I[:, None]
     return np.vstack([w_IK, weights_R @ y_RK - mean_I @ w_IK])

@@ -99,11 +99,17 @@ class Adapter:
         return np.asarray(self._all_adapted(own, start_KJ[None])[0])
 
     def held_out(self, unseen: HeldOut, parts: Iterable[tuple[list[int], Own]]) -> HeldOut:
-        """Adapt the classifiers of some folds. Each part names folds, and has none of their pictures."""
+        """Adapt the classifiers of some folds. Each part names folds, and has none of their pictures.
+
+        A class without any weights is new to the fleet. It gets them from each part that has it.
+        """
         layers_FKJ = unseen.layers_FKJ.copy()
+        is_known_FK = unseen.has_weights_FK
+        is_new_K = ~is_known_FK.any(axis=0)
         for folds, own in parts:
             layers_FKJ[folds] = self._all_adapted(own, layers_FKJ[folds].astype(np.float64))
-        layers_FKJ[~unseen.has_weights_FK] = 0  # a class that only one fold has must stay without weights there
+            is_known_FK[folds] |= is_new_K & np.isin(unseen.labels_K, own.labels)
+        layers_FKJ[~is_known_FK] = 0  # a class that only one fold has must stay without weights there
         return replace(unseen, layers_FKJ=layers_FKJ)
 
     def _all_adapted(self, own: Own, starts_SKJ: Float64) -> Float64:

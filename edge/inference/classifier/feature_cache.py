@@ -80,9 +80,9 @@ class Features:
     records: npt.NDArray[Any]
     rows_N: Numbers
     labels_N: Labels
-    skipped: tuple[str, ...]
-    contradictions: tuple[str, ...]
-    notes: tuple[str, ...]
+    skipped: tuple[str, ...] = ()
+    contradictions: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
     groups: Groups | None = None
     copies_NT: Numbers | None = None
     turns_N: Numbers | None = None
@@ -91,6 +91,11 @@ class Features:
 
     def __len__(self) -> int:
         return len(self.rows_N)
+
+    @property
+    def inputs(self) -> int:
+        """The number of features of a picture."""
+        return int(self.records["values"].shape[1])
 
     @cached_property
     def folds_N(self) -> Numbers:

@@ -26,9 +26,11 @@ from bitfleet.edge.inference.session import (
     session_of,
 )
 from bitfleet.edge.system.binaries import installed_version
-from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
+from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, HELD_OUT_FOLDS, coarse
 from bitfleet.protocol.classifier.metadata import facts_in, parse_step_and_zero
+from bitfleet.protocol.classifier.ridge import Float64
 from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Float32, Precision, UInt8
 from bitfleet.protocol.operators import onnx_file
 from bitfleet.protocol.operators.provenance import CHANGED_GRAPH, has_changed_graph
@@ -99,6 +101,7 @@ class FeatureModel:
         facts: the file's metadata.
         features: the name of the feature tensor in the file.
         scale: converts stored features to real numbers.
+        roots: how many features come before the layout; 0 if there is none (`protocol.model.feature_layers`).
     """
 
     def __init__(self, path: Path, threads: int = 1, opener: Opener = session_of) -> None:
@@ -119,6 +122,7 @@ class FeatureModel:
         self._classifier = self.network.at(self.precision).layers[-1]
         self.features = self._classifier.inputs[0]
         self.scale = Scale.parse(self.facts, self.features)
+        self.roots = roots_of(self.network)
 
     @cached_property
     def key(self) -> bytes:
@@ -137,6 +141,22 @@ class FeatureModel:
     def folds(self) -> int:
         """How many folds can be used for evaluation. The backbone may have been trained on the others."""
         return HELD_OUT_FOLDS if self.is_trained else FOLDS
+
+    @property
+    def has_sums(self) -> bool:
+        """Whether its features are codes that start at 0, as `protocol.classifier.feature_sums` needs them."""
+        return not (self.precision.is_float or self.scale.zero)
+
+    @property
+    def unit(self) -> float:
+        """The real value of a 1 in feature sums."""
+        return float(self.scale.step) * (1 << COARSENESS_BITS)
+
+    def in_unit(self, stored_NI: UInt8 | Float32) -> Float64:
+        """Convert stored features to what a classifier learns from."""
+        if self.has_sums:
+            return coarse(stored_NI.astype(np.uint8)).astype(np.float64)
+        return self.scale.real(stored_NI).astype(np.float64) / self.unit
 
     @property
     def record(self) -> np.dtype[Any]:

@@ -24,12 +24,13 @@ from bitfleet.datasets.parallel import on_threads
 from bitfleet.datasets.site_pictures import Sample, digest_of_labels
 from bitfleet.datasets.source import LabelledPictures, StoredFiles, _StampedFiles, in_fleet
 from bitfleet.edge.inference.classifier.copies import checked_for_copies
-from bitfleet.edge.inference.classifier.evaluation import answers_of, evaluate, judged, score_of
-from bitfleet.edge.inference.classifier.feature_cache import Features, cache_in, features_of, sums_of
+from bitfleet.edge.inference.classifier.evaluation import evaluate, judged
+from bitfleet.edge.inference.classifier.feature_cache import Features, cache_in, features_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.flipped_copies import probe_of, with_copies
 from bitfleet.edge.inference.classifier.fold_sums import total_sums
-from bitfleet.edge.inference.classifier.own_classifier import OwnLearner, unlabelled_features
+from bitfleet.edge.inference.classifier.learner import SiteLearner
+from bitfleet.edge.inference.classifier.own_classifier import Personalizer, unlabelled_features
 from bitfleet.edge.inference.classifier.sent_sums import encode_upload
 from bitfleet.edge.inference.classifier.teaching import model_labelled_sums
 from bitfleet.edge.inference.classifier.trainer import with_one
@@ -54,11 +55,8 @@ from bitfleet.protocol.classifier.confidence import cross_validated_scale, spans
 from bitfleet.protocol.classifier.feature_sums import header_of, read
 from bitfleet.protocol.classifier.held_out import decode
 from bitfleet.protocol.errors import RemoteProtocolError
-from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.wire.messages import StoredSums
 from bitfleet.protocol.wire.schema import from_map, unpack_map
-
-__all__ = ["ATTEMPTS", "answer", "answers_of", "judged", "scale_of", "score_of", "sums_of"]
 
 ATTEMPTS: Final = 4
 """Attempts to read all pictures while none changes. Features are cached, so only the first attempt is slow."""
@@ -77,7 +75,7 @@ def scale_of(features: Features, model: FeatureModel, classes: int) -> float:
         return 0.0
     some = features.sample(_SCALE_PICTURES)
     x_NJ = with_one(model.scale.real(some.records["values"][some.rows_N])).astype(np.float64)
-    fitted = cross_validated_scale(x_NJ, some.labels_N, some.folds_N, roots_of(model.network))
+    fitted = cross_validated_scale(x_NJ, some.labels_N, some.folds_N, model.roots)
     if fitted is None or (features.groups and features.groups.held_back in APPLIES_TO):
         return fitted or 0.0
     return min(fitted, usual_scale(classes))
@@ -135,7 +133,7 @@ def _run(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send)
     except NoLabels:
         if held_out is None or not request.get("personal"):
             raise
-        _write_own(request, OwnLearner(model, held_out, None), digest_of_labels([]), folder, send)
+        _write_own(request, Personalizer(model, held_out, None), digest_of_labels([]), folder, send)
         return {"answers": np.empty((0, 3), np.int64)}, report
     features = found.features
     for note in (*left_out(features.contradictions), *left_out(features.skipped), *features.notes):
@@ -144,19 +142,20 @@ def _run(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send)
     if held_out is None:
         return _sums(request, model, found, _model_labelled(request, model, folder, send)), report
     is_held_back = request.get("labels_held_back", False)
+    learner = SiteLearner(model, features, request["fleet"])
     own = None
     if request.get("personal"):
-        own = OwnLearner(model, held_out, features, request["fleet_pictures"], keeps_common=is_held_back)
-    tensors = evaluate(request, model, features, held_out, None if is_held_back else own)
+        own = Personalizer(model, held_out, learner, request["fleet_pictures"], keeps_common=is_held_back)
+    tensors = evaluate(request, learner, held_out, None if is_held_back else own)
     if own is not None:
         _write_own(request, own, found.labelled, folder, send)
     report = replace(report, held_out_accuracy=float(tensors.pop("accuracy")))
-    if (groups := judged(features, held_out, model.folds).groups) and groups.held_back:
+    if (groups := judged(learner, held_out).groups) and groups.held_back:
         report = replace(report, held_back=groups.held_back, groups=groups.count())
     return tensors, report
 
 
-def _write_own(request: dict[str, Any], own: OwnLearner, labelled: str, folder: Path, send: Send) -> None:
+def _write_own(request: dict[str, Any], own: Personalizer, labelled: str, folder: Path, send: Send) -> None:
     """Write the device's own classifier. A failure with unlabelled pictures must not hold up the labels."""
     progress = progress_sender(send)
     lacks_energy = request.get("lacks_energy", False)
@@ -164,7 +163,7 @@ def _write_own(request: dict[str, Any], own: OwnLearner, labelled: str, folder: 
     unlabelled_UI = None
     try:
         if own.wants_unlabelled:
-            sample = Sample.of(Path(request["data"]), request["fleet"], has_labels=own.features is not None)
+            sample = Sample.of(Path(request["data"]), request["fleet"], has_labels=own.learner is not None)
         unlabelled_UI = unlabelled_features(
             sample, own.model, folder, lambda done: progress(Progress(done, 0, 0.0)), lacks_energy=lacks_energy
         )
@@ -251,7 +250,7 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
             if source.state(names) != state:
                 turning = replace(turning, most_pictures=0)  # new labels do not wait for turns
             elif features.skipped == unreadable:
-                features = checked_for_copies(features, roots_of(model.network))
+                features = checked_for_copies(features, model.roots)
                 files = source.pictures.paths if isinstance(source.pictures, StoredFiles) else ()
                 return _Found(features, state, tuple(source.class_names), unturned, digest_of_labels(files))
             unreadable = features.skipped

@@ -14,7 +14,6 @@ from bitfleet.protocol.classifier import flips as flip_rules
 from bitfleet.protocol.classifier.class_names import labels_by_question
 from bitfleet.protocol.classifier.flips import _VALIDATED, ORIENTATIONS, Turn
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, Float64, regress
-from bitfleet.protocol.model.feature_layers import roots_of
 
 
 def flip_gains(features: Features, model: FeatureModel, names: Sequence[str]) -> dict[int, dict[Turn, float]]:
@@ -22,8 +21,7 @@ def flip_gains(features: Features, model: FeatureModel, names: Sequence[str]) ->
 
     A large question is sampled, so that it has fewer rows than features, and the work does not grow with the pictures.
     """
-    roots = roots_of(model.network)
-    most = (features.records["values"].shape[1] - 1) // ORIENTATIONS
+    most = (features.inputs - 1) // ORIENTATIONS
     possible = [flips for flips in _VALIDATED if flips in flip_rules.possible(model.network.input_shape)]
     gains = {}
     for labels in labels_by_question(names):
@@ -32,8 +30,8 @@ def flip_gains(features: Features, model: FeatureModel, names: Sequence[str]) ->
         sample = features.take(numbers_M)
         if len(np.unique(sample.labels_N)) < LEAST_CLASSES:
             continue
-        plain_M = _errors(sample, Turn.NONE, roots)
-        by_flips = {flips: plain_M - _errors(sample, flips, roots) for flips in possible}
+        plain_M = _errors(sample, Turn.NONE, model.roots)
+        by_flips = {flips: plain_M - _errors(sample, flips, model.roots) for flips in possible}
         for at, number in enumerate(numbers_M.tolist()):
             gains[number] = {flips: float(gains_M[at]) for flips, gains_M in by_flips.items()}
     return gains

@@ -17,7 +17,6 @@ from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.protocol.classifier import confidence
 from bitfleet.protocol.classifier.feature_sums import HELD_OUT_FOLDS, FeatureSums
 from bitfleet.protocol.classifier.regions import Region, noise_pictures
-from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import UInt8
 
 MOST_PICTURES: Final = 1000
@@ -52,7 +51,7 @@ def _region_of(features: Features, model: FeatureModel) -> Region | None:
     classes = len(np.unique(some.labels_N))
     if len(some) - classes < confidence.LEAST_PICTURES or len(np.unique(some.folds_N)) < 2:
         return None
-    codes_NI = some.records["values"][some.rows_N][:, : roots_of(model.network) or None]
+    codes_NI = some.records["values"][some.rows_N][:, : model.roots or None]
     sums = FeatureSums.of(codes_NI, some.labels_N, some.folds_N)
     noise_NI = _noise_codes(features, model)
     return confidence.region_for(sums, 0, noise_NI, model.network.spec, is_fine_tuned=model.is_trained)

@@ -1,9 +1,8 @@
-"""Learn the device's own classifier (`protocol.classifier.site`) from its cached features."""
+"""The agent's own classifier for a model file: `learner`'s, with guesses and a wider rule for `unknown`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property, reduce
-from operator import sub
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -11,69 +10,60 @@ import numpy as np
 
 from bitfleet.datasets.site_pictures import Sample
 from bitfleet.datasets.source import StoredFiles
-from bitfleet.edge.inference.classifier.feature_cache import BLOCK, FeatureCache, Features, few_rows_of
+from bitfleet.edge.inference.classifier.feature_cache import BLOCK, FeatureCache
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.fold_sums import fold_sums, total_sums
+from bitfleet.edge.inference.classifier.learner import SiteLearner
 from bitfleet.edge.inference.classifier.teaching import _fill
 from bitfleet.edge.inference.session import PersonalClassifier
 from bitfleet.edge.storage.files import CAMERA_FOLDER
 from bitfleet.protocol.classifier import confidence, site
-from bitfleet.protocol.classifier.feature_sums import FeatureSums, coarse
 from bitfleet.protocol.classifier.held_out import HeldOut
-from bitfleet.protocol.classifier.ridge import Float64, Rows
+from bitfleet.protocol.classifier.ridge import Rows
 from bitfleet.protocol.classifier.site import Adapter, Source
 from bitfleet.protocol.model.precision import Float32, UInt8
 
 FOLDER: Final = "guessed"
 """The caches of the unlabelled pictures, in the work folder."""
-MOST_ROWS: Final = 300
-"""With more pictures and flipped copies, two folds are held back together, which halves the time."""
-MOST_FLOAT_PICTURES: Final = 1000
-"""A float model has no sums, so it learns from a sample. This many take a few seconds on a small board."""
 
 
 @dataclass
-class OwnLearner:
-    """`features` is None on a device without labels. `fleet_pictures` is as in `FeaturesRequest`.
+class Personalizer:
+    """`learner` is None on a device without labels. `fleet_pictures` is as in `FeaturesRequest`.
 
     With `keeps_common`, only the rule for `unknown` is adapted.
     """
 
     model: FeatureModel
     held_out: HeldOut
-    features: Features | None
+    learner: SiteLearner | None
     fleet_pictures: int = 0
     keeps_common: bool = False
 
     @property
     def wants_unlabelled(self) -> bool:
-        return self.features is None or len(self.features) <= site.MOST_LABELS
+        return self.learner is None or len(self.learner.features) <= site.MOST_LABELS
 
-    @cached_property
-    def sums(self) -> FeatureSums:
-        assert self.features is not None
-        return total_sums(self.features)
-
-    def cross_validated(self, unseen: HeldOut) -> HeldOut:
-        """Adapt each fold's classifier without the pictures of that fold, and without any guess."""
-        if self.features is None or not self._corrects:
-            return unseen
-        folds = [fold for fold in np.unique(self.features.folds_N).tolist() if fold < self.model.folds]
-        is_large = isinstance(self._own, FeatureSums) or len(self._own.x_RJ) > MOST_ROWS
-        together = 2 if is_large else 1
-        groups = [folds[start : start + together] for start in range(0, len(folds), together)]
-        parts = ((group, self._without(group)) for group in groups)
-        return self._adapter.held_out(unseen.only(self._adapter.fleet.labels_K.tolist()), parts)
+    def choose(self, common: HeldOut | None = None) -> HeldOut:
+        """Keep the common classifier if it wins the validation. Return the winner's held-out classifiers."""
+        assert self.learner is not None
+        common = common or self.learner.validate_common(self.held_out, self.fleet_pictures)
+        if self._correcting is None:
+            return common
+        adapted = self.learner.validate_adapted(self._adapter, common)
+        self.keeps_common = self.learner.prefers_common(common, adapted)
+        return common if self.keeps_common else adapted
 
     def classifier(self, unlabelled_UI: UInt8 | Float32 | None = None) -> PersonalClassifier:
         """It replaces no output if the common file's classifier is the device's."""
         adapter = self._adapter
-        layer_KJ = adapter.adapted(self._own) if self._corrects and not self.keeps_common else adapter.fleet.whole()
+        layer_KJ = adapter.fleet.whole()
+        if self._correcting and not self.keeps_common:
+            layer_KJ = adapter.adapted(self._correcting.own)
         rule = self.rule_for_labelled
         source = Source.LABELS
         if unlabelled_UI is not None and len(unlabelled_UI) >= site.LEAST_UNLABELLED:
-            own = self._own if isinstance(self._own, Rows) else self._plain_rows
-            change_KJ = None if self.keeps_common else adapter.guessed_change(own, self._in_unit(unlabelled_UI))
+            x_UI = self.model.in_unit(unlabelled_UI)
+            change_KJ = None if self.keeps_common else adapter.guessed_change(self._rows(), x_UI)
             if change_KJ is not None:
                 layer_KJ = layer_KJ + change_KJ
                 source = Source.GUESSES
@@ -87,9 +77,9 @@ class OwnLearner:
     @cached_property
     def rule_for_labelled(self) -> dict[str, str]:
         """Return the metadata that keeps the site's usual pictures from being called unknown."""
-        if self.features is None or not self._corrects or self.model.precision.is_float:
+        if self._correcting is None or self.model.precision.is_float:
             return {}
-        return confidence.regions_for_sums(self.model.facts, self.sums)
+        return confidence.regions_for_sums(self.model.facts, self._correcting.sums())
 
     def _rule_for_unlabelled(self, rule: dict[str, str], unlabelled_UI: UInt8 | Float32) -> dict[str, str]:
         if self.model.precision.is_float:
@@ -97,38 +87,20 @@ class OwnLearner:
         return confidence.regions_for_site(self.model.facts | rule, unlabelled_UI.astype(np.uint8))
 
     @property
-    def _corrects(self) -> bool:
-        return self.features is not None and site.has_other_sites(len(self.features), self.fleet_pictures)
+    def _correcting(self) -> SiteLearner | None:
+        """The learner, unless its labels are all that the fleet has."""
+        if self.learner and site.has_other_sites(len(self.learner.features), self.fleet_pictures):
+            return self.learner
+        return None
 
     @cached_property
     def _adapter(self) -> Adapter:
         return Adapter.for_file(self.model.facts, self.held_out)
 
-    @cached_property
-    def _own(self) -> site.Own:
-        if self.features is None or self.model.precision.is_float:
-            return self._plain_rows
-        return few_rows_of(self.features) or self.sums
-
-    def _without(self, folds: list[int]) -> site.Own:
-        own = self._own
-        if isinstance(own, FeatureSums):
-            assert self.features is not None
-            return reduce(sub, (fold_sums(self.features, fold) for fold in folds), own)
-        return own.take(~np.isin(own.folds_R, folds))
-
-    @property
-    def _plain_rows(self) -> Rows:
-        if self.features is None:
+    def _rows(self) -> Rows:
+        if self.learner is None:
             return Rows(np.empty((0, self.held_out.layers_FKJ.shape[2])), np.arange(0), np.arange(0))
-        some = self.features.sample(MOST_FLOAT_PICTURES)
-        x_NI = self._in_unit(some.records["values"][some.rows_N])
-        return Rows(np.column_stack([x_NI, np.ones(len(x_NI))]), some.labels_N, some.folds_N)
-
-    def _in_unit(self, stored_NI: UInt8 | Float32) -> Float64:
-        if self.model.precision.is_float:
-            return self.model.scale.real(stored_NI).astype(np.float64) / self._adapter.unit
-        return coarse(stored_NI.astype(np.uint8)).astype(np.float64)
+        return self.learner.own if isinstance(self.learner.own, Rows) else self.learner.plain_rows()
 
 
 def unlabelled_features(

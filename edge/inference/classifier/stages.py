@@ -3,7 +3,6 @@
 Fine-tuning replaces the pretrained backbone, so each picture's results on that are kept in a file for each rung.
 """
 
-from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -14,23 +13,16 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.common.files.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
-from bitfleet.edge.inference.classifier.feature_cache import Features, few_rows_of
+from bitfleet.edge.inference.classifier.feature_cache import Features
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.fold_sums import fold_sums, total_sums
-from bitfleet.protocol.classifier import ridge
-from bitfleet.protocol.classifier.class_names import labels_by_question
+from bitfleet.edge.inference.classifier.learner import Mask, SiteLearner
 from bitfleet.protocol.classifier.confidence import spans_folds
 from bitfleet.protocol.classifier.feature_sums import FOLDS
 from bitfleet.protocol.classifier.held_out import HeldOut
-from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.wire.messages import Stage
 
 MOST_CHANGE: Final = 0.25
 """Kept results expire when this share of the pictures has changed, or fine-tuning would be credited with new labels."""
-_NEVER: Final = -1e9
-"""The score of a class that the device has not seen."""
-
-Mask = npt.NDArray[np.bool_]
 
 
 class _Results(NamedTuple):
@@ -45,18 +37,24 @@ class _Results(NamedTuple):
 
 @dataclass(frozen=True)
 class Comparison:
-    """A model and its held-out classifiers, on the pictures of their classes. `names` are the fleet's classes.
+    """A model and its held-out classifiers, on the pictures of their classes.
 
     Only the device's own classifier takes noticeable energy, so it is not solved if the device `lacks_energy`.
     """
 
-    features: Features
-    model: FeatureModel
+    learner: SiteLearner
     held_out: HeldOut
-    names: Sequence[str]
     fleet_pictures: int
     folder: Path
     lacks_energy: bool = False
+
+    @property
+    def features(self) -> Features:
+        return self.learner.features
+
+    @property
+    def model(self) -> FeatureModel:
+        return self.learner.model
 
     def counts(self) -> Arrays:
         """Return the numbers of each `StageResult`, by stage."""
@@ -92,29 +90,7 @@ class Comparison:
         if self.lacks_energy:
             return {}
         is_learned_N = spans_folds(self.features.labels_N, self.features.folds_N)
-        return {own.value: self._correct(self._own_classifiers()) & is_learned_N}
-
-    def _own_classifiers(self) -> HeldOut:
-        """Solve each fold's classifier as a fleet of this one device would."""
-        features = self.features
-        solve_without = self._solver()
-        layers_FKJ = np.zeros_like(self.held_out.layers_FKJ)
-        layers_FKJ[..., -1] = _NEVER
-        for fold in np.unique(features.folds_N[features.folds_N < self.model.folds]):
-            is_seen_K = np.isin(self.held_out.labels_K, features.labels_N[features.folds_N != fold])
-            layers_FKJ[fold, is_seen_K] = 0
-            with suppress(ValueError):  # there is only one class, or all features are 0
-                layers_FKJ[fold, is_seen_K] = solve_without(fold)
-        return HeldOut(self.held_out.labels_K, layers_FKJ)
-
-    def _solver(self) -> Callable[[int], ridge.Float64]:
-        """Return a function that solves a classifier from all folds but one."""
-        step = float(self.model.scale.step)
-        roots = roots_of(self.model.network)
-        if rows := few_rows_of(self.features):
-            return lambda fold: rows.take(rows.folds_R != fold).classifier(step, roots)
-        total = total_sums(self.features)
-        return lambda fold: ridge.solve(total - fold_sums(self.features, fold), step, roots).layer_KJ
+        return {own.value: self._correct(self.learner.validate_alone(self.held_out.labels_K)) & is_learned_N}
 
     def _before_training(self) -> _Results | None:
         """Return the kept results in the order of the present pictures, unless they have expired."""
@@ -133,15 +109,7 @@ class Comparison:
         return kept._replace(keys_N=self._keys_N, counts_N=kept.counts_N[rows_N] & (rows_N >= 0), correct=correct)
 
     def _correct(self, classifiers: HeldOut) -> Mask:
-        correct_N = np.zeros(len(self.features), bool)
-        for labels in self._questions:
-            numbers_M = np.flatnonzero(np.isin(self.features.labels_N, labels))
-            if len(numbers_M):
-                answer = classifiers.only(labels).answers
-                blocks = self.features.take(numbers_M).blocks()
-                answers = [answer(self.model.scale.real(values_BI), folds_B) for values_BI, _, folds_B in blocks]
-                correct_N[numbers_M] = np.concatenate(answers) == self.features.labels_N[numbers_M]
-        return correct_N & ~self.features.is_unknown_N
+        return self.learner.is_correct(classifiers) & ~self.features.is_unknown_N
 
     def _counted(self, correct: dict[str, Mask], counts_N: Mask) -> Arrays:
         groups = self.features.groups
@@ -159,15 +127,8 @@ class Comparison:
         return self.model.key + (b"" if turns_N is None else np.bincount(turns_N).tobytes())
 
     @cached_property
-    def _questions(self) -> list[list[int]]:
-        return questions_of(self.held_out, self.names)
-
-    @cached_property
     def _counts_N(self) -> Mask:
-        features = self.features
-        is_asked_N = np.isin(features.labels_N, [label for labels in self._questions for label in labels])
-        is_unseen_N = features.folds_N < self.model.folds
-        return is_asked_N & is_unseen_N & self.held_out.can_judge(features.labels_N, features.folds_N)
+        return self.learner.is_asked(self.held_out) & self.learner.is_judged(self.held_out)
 
     @cached_property
     def _keys_N(self) -> npt.NDArray[np.uint64]:
@@ -178,15 +139,6 @@ class Comparison:
 
     def _path(self, own: Stage) -> Path:
         return self.folder / f"{self.model.precision}@{self.model.network.input_shape[-1]}.{own}"
-
-
-def questions_of(held_out: HeldOut, names: Sequence[str]) -> list[list[int]]:
-    """Return the classifiers' labels for each question. A question with one class is left out: it is always right."""
-    questions = labels_by_question(names)
-    if len(questions) <= 1:
-        return [held_out.labels_K.tolist()]
-    known = (np.intersect1d(labels, held_out.labels_K).tolist() for labels in questions)
-    return [labels for labels in known if len(labels) > 1]
 
 
 def _write(path: Path, found: _Results) -> None:

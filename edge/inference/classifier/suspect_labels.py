@@ -57,7 +57,7 @@ def find_suspects(features: Features, names: Sequence[str], roots: int) -> list[
 def left_out_scores(features: Features, classes: int, roots: int) -> Iterator[Float64]:
     """Yield each picture's scores [K] from the regression on all other pictures. Memory does not grow with them."""
     one_hot_KK = np.eye(classes)
-    width = features.records["values"].shape[1] + 1
+    width = features.inputs + 1
     products_JJ = np.zeros((width, width))
     targets_JK = np.zeros((width, classes))
     for x_BJ, labels_B in _blocks(features):

@@ -30,9 +30,10 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import mean
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import psutil
 from cameras import scenes
 from cameras.home import PHONE, Home
@@ -47,6 +48,7 @@ from bench import camera_trail, video
 from bench.harness import finish, limited, options, progress, scratch
 from bitfleet.camera_network import new_network
 from bitfleet.datasets.fit import fit_picture
+from bitfleet.datasets.groups import Groups
 from bitfleet.edge.camera.classifier import Classifier, Labelled, fit
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
@@ -57,7 +59,7 @@ from bitfleet.edge.camera.smoothing import WINDOW, Smoother
 from bitfleet.edge.camera.watching import SIDE, Watcher
 from bitfleet.edge.settings.camera import WHOLE
 from bitfleet.protocol.classifier.confidence import UNKNOWN
-from bitfleet.protocol.classifier.feature_sums import FOLDS
+from bitfleet.protocol.classifier.feature_sums import FOLDS, Int64
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.provisioning import machine
@@ -107,6 +109,14 @@ def main() -> None:
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime", "av"))
 
 
+class Pictures(NamedTuple):
+    """The features of pictures, and their classes."""
+
+    x_NI: Float32
+    names_N: npt.NDArray[np.str_]
+    roots: int = 0
+
+
 @dataclass
 class Trial:
     """The frames of a camera trap, the backgrounds of three homes, and what several parts need."""
@@ -122,14 +132,25 @@ class Trial:
         (file := _new_folder() / "network.onnx").write_bytes(new_network())
         return Model(file).load()
 
-    def features(self, shown: Iterable[Scene]) -> Labelled:
+    def features(self, shown: Iterable[Scene]) -> Pictures:
         names, pictures = zip(*shown, strict=True)
         inputs = (fit_picture(each.resize((SIDE, SIDE)), self.model.input_shape) for each in pictures)
         x_NI = np.stack([self.model.run(each).features_I for each in inputs])
-        return Labelled(x_NI, names, np.arange(len(names)) % FOLDS, self.model.roots)
+        return Pictures(x_NI, np.array(names), self.model.roots)
+
+    def fitted(
+        self, pictures: Pictures, rows_M: Int64, classes: Sequence[str] = (), fleet: HeldOut | None = None
+    ) -> Classifier:
+        """Learn from some of the pictures, each of which is a visit of its own."""
+        records = np.zeros(len(rows_M), self.model.record)
+        records["values"] = self.model.stored(pictures.x_NI[rows_M])
+        labelled = Labelled(records, pictures.names_N[rows_M].tolist(), Groups(rows_M, rows_M % FOLDS))
+        classifier = fit(self.model, labelled, classes, fleet).best
+        assert classifier is not None
+        return classifier
 
     @cached_property
-    def near(self) -> list[Labelled]:
+    def near(self) -> list[Pictures]:
         return [self.features(Scenes(self.lawn, seed).many(PICTURES)) for seed in SEEDS]
 
 
@@ -162,28 +183,18 @@ def _groups(trial: Trial) -> Iterator[Figure]:
         yield _averaged(f"{name}.clicks", clicks, "clicks", note="until all are correct; two for each wrong picture")
 
 
-def _wrong(pictures: Labelled, count: int) -> int:
+def _wrong(pictures: Pictures, count: int) -> int:
     """Count the pictures that get a wrong label if each group is named after its most common class."""
     found = groups(appearance(pictures.x_NI, pictures.roots), count)
-    classes = (Counter(np.array(pictures.names)[rows].tolist()) for rows in found)
+    classes = (Counter(pictures.names_N[rows].tolist()) for rows in found)
     return sum(each.total() - max(each.values()) for each in classes)
 
 
-def _histograms(shown: Iterable[Scene]) -> Labelled:
+def _histograms(shown: Iterable[Scene]) -> Pictures:
     names, pictures = zip(*shown, strict=True)
     bins = (np.asarray(each.convert("HSV")).reshape(-1, 3) // 32 @ (64, 8, 1) for each in pictures)
     x_NI = np.sqrt([np.bincount(each, minlength=512) for each in bins]).astype(np.float32)
-    return Labelled(x_NI, names, np.arange(len(names)) % FOLDS)
-
-
-def _fitted(pictures: Labelled, without: str = "") -> Classifier:
-    rows_M = np.flatnonzero(np.array(pictures.names) != without)
-    names = [pictures.names[at] for at in rows_M.tolist()]
-    classifier = fit(
-        replace(pictures, x_NI=pictures.x_NI[rows_M], names=names, folds_N=pictures.folds_N[rows_M]), (), None
-    )
-    assert classifier is not None
-    return classifier
+    return Pictures(x_NI, np.array(names))
 
 
 def _unknown(trial: Trial) -> Iterator[Figure]:
@@ -191,17 +202,18 @@ def _unknown(trial: Trial) -> Iterator[Figure]:
     for stranger in ANIMALS:
         found = []
         for labelled, new in zip(trial.near, [*trial.near[1:], trial.near[0]], strict=True):
-            unknown_N = _fitted(labelled, stranger).classify_features(new.x_NI)[:, -1]
-            found.append(100 * float(unknown_N[np.array(new.names) == stranger].mean()))
-            alarms.append(100 * float(unknown_N[np.array(new.names) != stranger].mean()))
+            classifier = trial.fitted(labelled, np.flatnonzero(labelled.names_N != stranger))
+            unknown_N = classifier.classify_features(new.x_NI)[:, -1]
+            found.append(100 * float(unknown_N[new.names_N == stranger].mean()))
+            alarms.append(100 * float(unknown_N[new.names_N != stranger].mean()))
         bound = at_least(LEAST_UNKNOWN[stranger])
         yield _averaged(f"unknown.{stranger}", found, "%", bound, "of its pictures, if it has no label")
     yield _averaged("unknown.false", alarms, "%", at_most(7), "of the pictures of labelled classes")
 
 
 def _hour(trial: Trial) -> Iterator[Figure]:
-    classifier = _fitted(trial.near[0])
-    names_N = np.concatenate([each.names for each in trial.near[1:]])
+    classifier = trial.fitted(trial.near[0], np.arange(PICTURES))
+    names_N = np.concatenate([each.names_N for each in trial.near[1:]])
     p_NK = classifier.classify_features(np.concatenate([each.x_NI for each in trial.near[1:]]))
     for name, window, bound in (("hour.single_frames", 1, None), ("hour", WINDOW, NONE)):
         hours = [_one_hour(classifier.answers, p_NK, names_N.tolist(), window, seed) for seed in range(HOURS)]
@@ -233,19 +245,18 @@ def _homes(trial: Trial) -> Iterator[Figure]:
     new = trial.features(Scenes(trial.square, 99).many(PICTURES))
     right = defaultdict[str, list[float]](list)
     for seed, first in zip(SEEDS, trial.near, strict=True):
-        fleet = _fitted(first)
+        fleet = trial.fitted(first, np.arange(PICTURES))
         own = trial.features(Scenes(trial.square, seed).many(max(FEW)))
         assert fleet.layer_KJ is not None
         layers_FKJ = np.stack([fleet.layer_KJ * (FOLDS - 1) / FOLDS] * FOLDS).astype(np.float32)
         held_out = HeldOut(np.arange(len(fleet.classes)), layers_FKJ)
         candidates = {"0": fleet}
         for count in FEW:
-            few = Labelled(own.x_NI[:count], own.names[:count], own.folds_N[:count], own.roots)
-            found = {f"{count}": fit(few, fleet.classes, held_out), f"{count}.alone": fit(few, (), None)}
-            candidates |= {name: each for name, each in found.items() if each}
+            candidates[f"{count}"] = trial.fitted(own, np.arange(count), fleet.classes, held_out)
+            candidates[f"{count}.alone"] = trial.fitted(own, np.arange(count))
         for name, classifier in candidates.items():
             best_N = replace(classifier, familiar=None).classify_features(new.x_NI).argmax(axis=1)
-            right[name].append(100 * float(np.mean(np.array(classifier.answers)[best_N] == new.names)))
+            right[name].append(100 * float(np.mean(np.array(classifier.answers)[best_N] == new.names_N)))
     for name, values in right.items():
         yield _averaged(f"homes.labels_{name}", values, "%", note="the most likely class is correct")
 

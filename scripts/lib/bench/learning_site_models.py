@@ -22,10 +22,10 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets import DataError
 from bitfleet.datasets.groups import Groups, groups_of
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.edge.inference.classifier.evaluation import choose_classifier
 from bitfleet.edge.inference.classifier.feature_cache import Features
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.own_classifier import OwnLearner
+from bitfleet.edge.inference.classifier.learner import SiteLearner
+from bitfleet.edge.inference.classifier.own_classifier import Personalizer
 from bitfleet.protocol.classifier import confidence, ridge
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
 from bitfleet.protocol.classifier.linear import LinearClassifier
@@ -86,11 +86,13 @@ class SiteModels:
             return score, score
         backbone = self._backbone(self._run, labelled) if self._run.trains else self._pretrained
         solved, model = self._solved(backbone, list(labelled.values()))
-        learner = OwnLearner(model, solved.held_out, self._features(backbone, trial.labelled_L), len(labels_N))
-        if learner.features is not None:
-            choose_classifier(learner)
+        features = self._features(backbone, trial.labelled_L)
+        learner = None if features is None else SiteLearner(model, features)
+        personalizer = Personalizer(model, solved.held_out, learner, len(labels_N))
+        if learner is not None:
+            personalizer.choose()
         unlabelled_UI = backbone.codes_AI[trial.unlabelled_U[:MOST_UNLABELLED]]
-        own = learner.classifier(unlabelled_UI if learner.wants_unlabelled else None)
+        own = personalizer.classifier(unlabelled_UI if personalizer.wants_unlabelled else None)
         codes_MI = backbone.codes_AI[trial.tested_M]
         stored_KJ = for_stored_features(solved.layer_KJ, model.facts)
         common = LinearClassifier.from_weights(solved.labels_K, stored_KJ, model.facts)

@@ -17,10 +17,10 @@ from evidence import at_least, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from bench.unknown import Trial, codes_of, run_backbone
-from bitfleet.edge.inference.classifier.evaluation import choose_classifier
 from bitfleet.edge.inference.classifier.feature_cache import Features, sums_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.own_classifier import OwnLearner
+from bitfleet.edge.inference.classifier.learner import SiteLearner
+from bitfleet.edge.inference.classifier.own_classifier import Personalizer
 from bitfleet.protocol.classifier import confidence, ridge
 from bitfleet.protocol.classifier.linear import LinearClassifier
 from bitfleet.protocol.classifier.regions import noise_pictures
@@ -80,7 +80,7 @@ def _classifiers(backbone: FeatureModel, train: Features, seed: int) -> dict[str
         classifiers[kind] = LinearClassifier.from_weights(
             each.labels_K, for_stored_features(each.layer_KJ, facts), rule
         )
-    learner = OwnLearner(model, solved["fleet"].held_out, new)
-    choose_classifier(learner)
-    own = learner.classifier()
+    personalizer = Personalizer(model, solved["fleet"].held_out, SiteLearner(model, new))
+    personalizer.choose()
+    own = personalizer.classifier()
     return classifiers | {"device": classifiers["fleet"].with_outputs(own.labels_K, own.layer_KJ, own.facts)}

@@ -6,22 +6,26 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from camera_support import caught_up, fill, install, learner_in, picture
+from camera_support import caught_up, fill, install, learner_in, model_bytes, picture
 from cameras.scenes import jpeg
 from scipy.cluster.hierarchy import fcluster, ward
 
 from bitfleet.datasets.fit import fit_picture
+from bitfleet.datasets.groups import Groups
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.camera.classifier import Labelled, fit
+from bitfleet.edge.camera.classifier import Classifier, Labelled, fit
 from bitfleet.edge.camera.learning import NO_MODEL, Learner
 from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.model import Model
 from bitfleet.edge.camera.page.rows import rows_of
 from bitfleet.edge.camera.review import DAY_S, History
 from bitfleet.edge.camera.similarity import groups, unit
 from bitfleet.edge.inference.classifier.feature_cache import features_of
 from bitfleet.edge.inference.classifier.feature_model import Extractor, FeatureModel
 from bitfleet.edge.storage.files import WORK_FOLDER
+from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.accuracy import Accuracy
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
 
@@ -29,25 +33,34 @@ pytestmark = pytest.mark.quick
 CENTRES = dict(zip("abcd", np.random.default_rng(0).uniform(0, 1, (4, 64)) ** 4, strict=True))
 
 
+@pytest.fixture
+def model(tmp_path: Path) -> Model:
+    (tmp_path / "model.onnx").write_bytes(model_bytes())
+    return Model(tmp_path / "model.onnx")
+
+
 def labelled(seed: int, **counts: int) -> Labelled:
     names = [name for name, count in counts.items() for _ in range(count)]
-    x_NI = np.abs(np.random.default_rng(seed).normal([CENTRES[name] for name in names], 0.1)).astype(np.float32)
-    return Labelled(x_NI, names, np.arange(len(names)) % 8)
+    records = np.zeros(len(names), [("values", "u1", 64)])
+    records["values"] = 100 * np.abs(np.random.default_rng(seed).normal([CENTRES[name] for name in names], 0.1))
+    return Labelled(records, names, Groups(np.arange(len(names)), np.arange(len(names)) % 8))
 
 
-def answers(classifier, pictures: Labelled) -> list[str]:
-    return [classifier.answers[at] for at in classifier.classify_features(pictures.x_NI).argmax(axis=1)]
+def answers(model: Model, classifier: Classifier, pictures: Labelled) -> list[str]:
+    x_NI = model.scale.real(pictures.records["values"])
+    return [classifier.answers[at] for at in classifier.classify_features(x_NI).argmax(axis=1)]
 
 
-def fleet_of(pictures: Labelled) -> HeldOut:
-    layer_KJ = fit(pictures, (), None).layer_KJ
-    return HeldOut(np.arange(len(layer_KJ)), np.stack([layer_KJ * 7 / 8] * 8).astype(np.float32))
+def fleet_of(model: Model, pictures: Labelled) -> HeldOut:
+    labels_N = np.unique(pictures.names, return_inverse=True)[1]
+    sums = FeatureSums.of(pictures.records["values"], labels_N, pictures.groups.folds_N)
+    return ridge.solve(sums, float(model.scale.step)).held_out
 
 
 def answer_of(learner: Learner, colour: str) -> str:
     outputs = learner.model.run(fit_picture(picture(colour, 3), learner.model.input_shape))
     (at,) = learner.of().predict(outputs, learner.model, min_confidence=0).answers_N
-    assert at in {UNKNOWN_ANSWER, learner.of().classifier.classify(outputs).argmax()}
+    assert at in {UNKNOWN_ANSWER, learner.of().classifier.logits(outputs).argmax()}
     return "unknown" if at == UNKNOWN_ANSWER else learner.of().classifier.classes[at]
 
 
@@ -59,35 +72,59 @@ def test_groups_match_those_of_scipy(seed: int) -> None:
     assert {frozenset(rows.tolist()) for rows in groups(x_NI, 9)} == expected
 
 
-def test_a_stranger_that_looks_alike_is_unknown_by_its_layout_once_labels_span_days() -> None:
+def test_a_stranger_that_looks_alike_is_unknown_by_its_layout_once_labels_span_days(model: Model) -> None:
     known, stranger = labelled(1, a=40, b=40), labelled(2, a=50)
-    stranger.x_NI[:, 32:40] += 1
-    assert set(answers(fit(replace(known, roots=32, held_back="days"), (), None), stranger)) == {"unknown"}
-    assert answers(fit(replace(known, roots=32), (), None), stranger).count("unknown") < 10
+    stranger.records["values"][:, 32:40] += 100
+    model.roots = 32
+    of_days = known._replace(groups=replace(known.groups, held_back="days"))
+    assert set(answers(model, fit(model, of_days).best, stranger)) == {"unknown"}
+    assert answers(model, fit(model, known).best, stranger).count("unknown") < 10
 
 
-def test_a_stranger_is_unknown() -> None:
-    classifier = fit(labelled(1, a=40, b=40), (), None)
-    assert set(answers(classifier, labelled(2, c=50))) == {"unknown"}
+def test_a_stranger_is_unknown(model: Model) -> None:
+    classifier = fit(model, labelled(1, a=40, b=40)).best
+    assert set(answers(model, classifier, labelled(2, c=50))) == {"unknown"}
     known = labelled(3, a=100, b=100)
-    assert np.mean(np.array(answers(classifier, known)) == known.names) > 0.85
+    assert np.mean(np.array(answers(model, classifier, known)) == known.names) > 0.85
 
 
-def test_a_few_labels_keep_the_classes_of_other_homes() -> None:
-    classifier = fit(labelled(1, a=12, d=12), "abc", fleet_of(labelled(2, a=30, b=30, c=30)))
+def test_a_few_labels_keep_the_classes_of_other_homes(model: Model) -> None:
+    classifier = fit(model, labelled(1, a=12, d=12), "abc", fleet_of(model, labelled(2, a=30, b=30, c=30))).best
     assert classifier.classes == ("a", "b", "c", "d")
-    assert answers(classifier, labelled(3, b=5, c=5)) == [*"bbbbbccccc"]
+    assert answers(model, classifier, labelled(3, b=5, c=5)) == [*"bbbbbccccc"]
+    assert (classifier.validation.right, len(classifier.validation.rows_M)) == (24, 24)
 
 
-def test_the_devices_labels_win_over_a_fleet_that_is_wrong_here() -> None:
-    classifier = fit(labelled(1, a=2, b=3), "ba", fleet_of(labelled(2, a=30, b=30)))
-    assert answers(classifier, labelled(3, a=3, b=3)) == [*"aaabbb"]
+def test_a_class_that_the_fleet_lacks_is_learned_from_one_visit_but_not_judged(model: Model) -> None:
+    pictures = labelled(1, a=8, b=8, d=3)
+    pictures.groups.folds_N[-3:] = 0
+    classifier = fit(model, pictures, "ab", fleet_of(model, labelled(2, a=30, b=30))).best
+    assert answers(model, classifier, labelled(3, d=3)) == [*"ddd"]
+    assert classifier.validation.rows_M.tolist() == list(range(16))
 
 
-def test_random_labels_are_not_reported_as_accurate() -> None:
-    pictures = labelled(1, a=200)
+def test_the_devices_labels_win_over_a_fleet_that_is_wrong_here(model: Model) -> None:
+    classifier = fit(model, labelled(1, a=2, b=3), "ba", fleet_of(model, labelled(2, a=30, b=30))).best
+    assert answers(model, classifier, labelled(3, a=3, b=3)) == [*"aaabbb"]
+
+
+def test_random_labels_are_not_reported_as_accurate(model: Model) -> None:
     names = np.random.default_rng(0).choice(["x", "y"], 200).tolist()
-    assert fit(Labelled(pictures.x_NI, names, pictures.folds_N), (), None).validation.right < 125
+    assert fit(model, labelled(1, a=200)._replace(names=names)).best.validation.right < 125
+
+
+def test_features_that_can_be_negative_are_learned_too(model: Model) -> None:
+    model.scale = replace(model.scale, zero=np.float32(128))
+    classifier = replace(fit(model, labelled(1, a=10, b=10)).best, familiar=None)
+    assert answers(model, classifier, labelled(3, a=3, b=3)) == [*"aaabbb"]
+    assert classifier.validation.right == 20
+
+
+@pytest.mark.parametrize("count", [4, 80], ids=["rows", "sums"])
+def test_pictures_without_any_features_teach_nothing(model: Model, count: int) -> None:
+    pictures = labelled(1, a=count, b=count)
+    pictures.records["values"] = 0
+    assert fit(model, pictures).best is None
 
 
 def test_labels_give_answers_and_a_wrong_one_is_found(tmp_path: Path) -> None:

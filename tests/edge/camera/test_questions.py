@@ -20,8 +20,9 @@ from bitfleet.edge.camera.learning import NO_MODEL, Learner
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.camera.model import fleet_classifiers
 from bitfleet.edge.camera.names import FleetClasses
-from bitfleet.edge.inference.classifier.feature_cache import features_of
-from bitfleet.edge.inference.classifier.feature_tasks import answers_of, sums_of
+from bitfleet.edge.inference.classifier.evaluation import count_answers
+from bitfleet.edge.inference.classifier.feature_cache import features_of, sums_of
+from bitfleet.edge.inference.classifier.learner import SiteLearner
 from bitfleet.edge.settings.camera import CameraConfig, Region
 from bitfleet.protocol.classifier import held_out, ridge
 from bitfleet.protocol.classifier.class_names import decode_same, encode_same
@@ -77,7 +78,7 @@ def test_the_fleet_evaluates_a_picture_among_the_classes_of_its_question(camera:
     classifiers = ridge.solve(sums_of(features), float(model.scale.step)).held_out
 
     def confused(*names: str) -> set[tuple[str, str]]:
-        found = answers_of(features, model.scale, classifiers, names=names).tolist()
+        found = count_answers(SiteLearner(model, features, names), classifiers).tolist()
         return {(source.class_names[label], source.class_names[given]) for label, given, _ in found if label != given}
 
     assert ("warm = yes", "colour = red") in confused() or ("colour = red", "warm = yes") in confused()

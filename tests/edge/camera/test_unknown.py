@@ -44,9 +44,7 @@ def test_a_strange_view_is_unknown_until_it_has_a_label(tmp_path: Path) -> None:
     def are_unknown() -> list[bool]:
         model = caught_up(learner).model
         outputs = [model.run(fit_picture(picture(each, 25), model.input_shape)) for each in ("red", "blue", "green")]
-        unknown = [learner.of().predict(each, model).answers_N[0] == UNKNOWN_ANSWER for each in outputs]
-        assert [learner.of().classify(each, model)[-1] == 1 for each in outputs] == unknown
-        return unknown
+        return [learner.of().predict(each, model).answers_N[0] == UNKNOWN_ANSWER for each in outputs]
 
     assert are_unknown() == [False, True, True]
     fill(learner.library, labelled=True, red=3, blue=3)

@@ -34,7 +34,7 @@ def test_rows_give_the_classifiers_of_sums(roots, share) -> None:
         return sums_of(features.take(np.flatnonzero(features.folds_N == fold)))
 
     plain = without_own(solved.held_out, sums, of_fold, share, 0.1, roots)
-    fast = without_own(solved.held_out, sums, of_fold, share, 0.1, roots, rows=rows)
+    fast = without_own(solved.held_out, rows, of_fold, share, 0.1, roots)
     np.testing.assert_allclose(fast.layers_FKJ, plain.layers_FKJ, atol=1e-5)
 
 

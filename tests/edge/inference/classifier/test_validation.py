@@ -103,13 +103,14 @@ def test_no_history_validates_a_backbone_with_its_training_pictures(home, tmp_pa
         trained.update(sha256(each.tobytes()).digest()[:16] for each in dataset.pictures_NCHW[training_M])
         return training_M, held_back_M
 
-    def note_validation(request, model, features, *rest):
+    def note_validation(request, learner, *rest):
+        model, features = learner.model, learner.features
         if model.is_trained:
             rows_M = features.rows_N[features.folds_N < (request.get("folds") or model.folds)]
             pictures = set(features.records["pixels"][rows_M].tolist())
             validations.append((len(pictures), len(pictures & trained)))
             assert trained & set(features.records["pixels"].tolist()), "both name a picture by the same digest"
-        return evaluate(request, model, features, *rest)
+        return evaluate(request, learner, *rest)
 
     monkeypatch.setattr(tune, "_divergence", lambda *_: "")
     monkeypatch.setattr(runs, "LEAST_PASSES", 16)
