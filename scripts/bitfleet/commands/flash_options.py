@@ -66,7 +66,7 @@ class Identity:
     days: Days = 7.0
     settings: Settings = None
     allow_loopback: AllowLoopback = False
-    identity: Annotated[
+    camera: Annotated[
         bool, typer.Option("--camera", help="Use the board's camera, and print the link to its page. Needs --device.")
     ] = False
     sleep: Annotated[
