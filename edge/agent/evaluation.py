@@ -22,8 +22,7 @@ from bitfleet.edge.agent.context import AgentContext, Models, Work
 from bitfleet.edge.agent.local_update import compute
 from bitfleet.edge.agent.memory_plan import transient_folder
 from bitfleet.edge.connection.downloads import DownloadError
-from bitfleet.edge.inference.carrying_over import carry_over, keep_unchanged
-from bitfleet.edge.inference.runtime import model_path
+from bitfleet.edge.inference.runtime import carry_over, keep_unchanged, model_path
 from bitfleet.edge.inference.session import PersonalClassifier, metadata
 from bitfleet.edge.storage.files import HELD_OUT_FILE, has_digest
 from bitfleet.edge.storage.held_out_files import fetch_classifiers, install_classifiers, read_if_intact

@@ -18,18 +18,15 @@ from bitfleet.common.spelling import spell
 from bitfleet.common.text import OneLine
 from bitfleet.datasets import DataError
 from bitfleet.edge.camera import status
-from bitfleet.edge.camera.accounting import Accountant
-from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.accounting import Accountant, OwnLimit
+from bitfleet.edge.camera.camera import Camera, StatusReporter
 from bitfleet.edge.camera.choices import Choices
 from bitfleet.edge.camera.launch import SETTINGS
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
-from bitfleet.edge.camera.limits import OwnLimit
-from bitfleet.edge.camera.outputs.states import State
-from bitfleet.edge.camera.page.address import address_of, host_name
-from bitfleet.edge.camera.page.keys import Keys
-from bitfleet.edge.camera.reporting import StatusReporter
-from bitfleet.edge.camera.sources.pi import with_view
+from bitfleet.edge.camera.page.access import Keys, address_of, host_name
+from bitfleet.edge.camera.sources.program import with_view
+from bitfleet.edge.camera.visits import State
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
 from bitfleet.edge.system.account import Account

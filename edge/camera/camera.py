@@ -1,5 +1,6 @@
 """The running camera. One thread handles frames and learns; the page's threads read its results and give it work."""
 
+import logging
 import os
 import threading
 import time
@@ -12,23 +13,24 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
+from bitfleet.edge.camera import status
+from bitfleet.edge.camera.actions import Action, why_never
 from bitfleet.edge.camera.choices import Choices
+from bitfleet.edge.camera.frames import FIRST_FRAME_S, Scale
+from bitfleet.edge.camera.home_assistant import Brokers
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import NoSpace
-from bitfleet.edge.camera.network import FETCHING
-from bitfleet.edge.camera.outputs.actions import Action, why_never
-from bitfleet.edge.camera.outputs.brokers import Brokers
-from bitfleet.edge.camera.outputs.states import State, Subject, advanced
+from bitfleet.edge.camera.model import FETCHING
 from bitfleet.edge.camera.pace import Pace
-from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S
-from bitfleet.edge.camera.sources.scale import Scale
 from bitfleet.edge.camera.view import View
-from bitfleet.edge.camera.visits import Visits
+from bitfleet.edge.camera.visits import State, Subject, Visits, advanced
 from bitfleet.edge.settings.camera import Box, CameraConfig
 from bitfleet.edge.storage.files import VISITED_FILE
 from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.edge.system.waiting import Watchdog
 from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.costs.budget import HOUR_S
+from bitfleet.protocol.costs.energy import MJ_PER_J
 
 TICK_S: Final = 0.25
 """The longest wait for frames, and the longest time spent learning before the next ones."""
@@ -275,3 +277,66 @@ class Camera:
         self._answered.add(state.subject.region_id)
         if not state.is_old:
             self.visits.add(state, focus, time.time(), is_first=is_first)
+
+
+log = logging.getLogger(__name__)
+
+QUIET_S: Final = 2.0
+"""The agent hears of new labels after this long without another one."""
+FRAME_KNOWN_S: Final = 20.0
+FRAME_CHANGE: Final = 0.25
+"""A frame's cost is reported after this time, and again if it changes by this share. The pause grows to an hour."""
+PACED: Final = "this camera looks less often, because of its energy budget"
+
+
+class StatusReporter:
+    """Call `report` regularly. `page` is the address of the camera's page."""
+
+    def __init__(self, state_dir: Path, page: str) -> None:
+        self._state_dir = state_dir
+        self._status = status.Status(page)
+        self._logged: list[str] = []
+        self._label_changes = 0
+        self._due_s = 0.0
+        self._frame_due_s: float | None = None
+        self._frame_pause_s = FRAME_KNOWN_S
+
+    def report(self, camera: Camera, now_s: float) -> None:
+        library = camera.learner.library
+        problems = camera.problems
+        if camera.pace.is_paced and camera.learner.model is not None:
+            problems.append(PACED)
+        for problem in problems:
+            if problem not in self._logged:
+                log.warning("%s", problem)
+        if self._logged and not problems:
+            log.info("no problems now")
+        self._logged = problems
+        if library.label_changes != self._label_changes:
+            self._label_changes = library.label_changes
+            self._due_s = now_s + QUIET_S if self._due_s else 0.0
+        frame_mj = self._frame_mj(camera, now_s)
+        if now_s >= self._due_s or camera.fault != self._status.problem or frame_mj != self._status.frame_mj:
+            self._status = status.Status(
+                page=self._status.page,
+                waiting=len(library.waiting()),
+                label_changes=self._label_changes,
+                problem=camera.fault,
+                per_day=camera.pace.demand.per_day,
+                frame_mj=frame_mj,
+            )
+            self._due_s = now_s + status.REFRESH_S
+            status.write(self._state_dir, self._status)
+
+    def _frame_mj(self, camera: Camera, now_s: float) -> float:
+        """A sensor that streams costs less for each frame than it will once a budget opens it for each look."""
+        reported_mj = self._status.frame_mj
+        if self._frame_due_s is None:
+            self._frame_due_s = now_s + FRAME_KNOWN_S
+        if now_s < self._frame_due_s or not camera.pace.looks:
+            return reported_mj
+        self._frame_pause_s = min(2 * self._frame_pause_s, HOUR_S)
+        self._frame_due_s = now_s + self._frame_pause_s
+        frame_j = max(camera.pace.cost.frame_j, *(view.warm_up_j for view in camera.views.values()))
+        found_mj = float(f"{frame_j * MJ_PER_J:.2g}")
+        return found_mj if abs(found_mj - reported_mj) > FRAME_CHANGE * reported_mj else reported_mj

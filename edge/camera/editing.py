@@ -1,18 +1,39 @@
 """The owner's changes to classes and questions. They reach the pictures, the history and the fleet's classes alike.
 
 Call these in the camera's thread (`Camera.do`), so that no picture is kept for a question that is gone. All raise
-ValueError with a message for the owner, or OSError. They raise `Unconfirmed` before they change anything.
+ValueError with a message for the owner, or OSError. A change that would delete or merge something raises `Unconfirmed`
+first, until the owner has confirmed what it would do.
 """
 
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 
 from bitfleet.common.number_formats import plural
 from bitfleet.edge.camera.camera import Camera
-from bitfleet.edge.camera.confirmation import Confirmation
 from bitfleet.edge.camera.library import Picture, class_name
 from bitfleet.edge.camera.visits import Visit
 from bitfleet.edge.settings.camera import Region
 from bitfleet.protocol.classifier.class_names import quoted, simplified, spelled_as
+
+
+class Unconfirmed(ValueError):
+    """Nothing was changed. The message is a question, and the request is repeated with `subject` to answer yes."""
+
+    def __init__(self, question: str, subject: str) -> None:
+        super().__init__(question)
+        self.subject = subject
+
+
+@dataclass(frozen=True, slots=True)
+class Confirmation:
+    """What the owner has confirmed. If another browser changes the consequences meanwhile, the owner is asked again."""
+
+    subject: str = ""
+
+    def require(self, question: str, subject: str = "") -> None:
+        """Raise Unconfirmed unless this was confirmed. Give a `subject` if the wording changes from frame to frame."""
+        subject = subject or question
+        if subject != self.subject:
+            raise Unconfirmed(question, subject)
 
 
 def pictures_of(camera: Camera, question: str) -> dict[str, list[Picture]]:

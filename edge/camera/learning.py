@@ -16,15 +16,21 @@ import numpy as np
 from bitfleet.common.memory import release_memory
 from bitfleet.datasets import captures
 from bitfleet.datasets.groups import Groups, groups_of
-from bitfleet.edge.camera.classifier import Candidates, Classifier, Labelled, fit
-from bitfleet.edge.camera.features import Features
+from bitfleet.edge.camera.classifier import AccuracyHistory, Candidates, Classifier, Labelled, Review, fit
 from bitfleet.edge.camera.library import Library, Picture
-from bitfleet.edge.camera.model import FleetClassifiers, Installed, Model, Outputs, fleet_classifiers
+from bitfleet.edge.camera.model import (
+    FETCHING,
+    Fetcher,
+    FleetClassifiers,
+    Installed,
+    LibraryFeatures,
+    Model,
+    Outputs,
+    fleet_classifiers,
+)
 from bitfleet.edge.camera.names import Corrections, FleetClasses, Names
-from bitfleet.edge.camera.network import FETCHING, Fetcher
-from bitfleet.edge.camera.review import History, Review
 from bitfleet.edge.camera.similarity import redundant_first
-from bitfleet.edge.camera.smoothing import SURE
+from bitfleet.edge.camera.visits import SURE
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 from bitfleet.edge.system.processor_time import Timesheet
@@ -133,7 +139,7 @@ class Learner:
         self.fetcher = Fetcher(self._folder, network)
         self.corrections = Corrections(self._folder / "classes.json")
         self.model: Model | None = None
-        self.features = Features(state_dir)
+        self.features = LibraryFeatures(state_dir)
         self.fleet = FleetClasses()
         self.problem = self._load_problem = NO_MODEL
         self.asked: Collection[str] = ("",)
@@ -174,9 +180,11 @@ class Learner:
     def recent_answers(self, question: str) -> list[int]:
         return list(self._answers.get(simplified(question), ()))
 
-    def history(self, question: str) -> History:
+    def history(self, question: str) -> AccuracyHistory:
         key = simplified(question).encode(errors="replace")
-        return History(self._folder / (f"accuracy-{sha256(key).hexdigest()[:12]}.json" if key else "accuracy.json"))
+        return AccuracyHistory(
+            self._folder / (f"accuracy-{sha256(key).hexdigest()[:12]}.json" if key else "accuracy.json")
+        )
 
     def refresh(self) -> None:
         """Apply changed names and labels now."""
@@ -245,7 +253,7 @@ class Learner:
             self.fetcher.stop()
         if self.model is not None:
             if not self.features.is_open:
-                self.features = Features(self._state_dir, self.model)
+                self.features = LibraryFeatures(self._state_dir, self.model)
                 self._learned = {}
             self._plan(self.model)
             if (stamp := self.model.agents_stamp()) != self._agents_stamp:
@@ -302,7 +310,7 @@ class Learner:
     def _switch(self, model: Model) -> None:
         is_same = model.key == self.features.key
         if not is_same:
-            self.features = Features(self._state_dir, model)
+            self.features = LibraryFeatures(self._state_dir, model)
         if self.model is not None and is_same and not any(map(_needs_logits, self._knowledge.values())):
             self.model = model.share(self.model)
             return

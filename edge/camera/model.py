@@ -1,21 +1,29 @@
-"""The fleet's model as the camera uses it: features of pictures, and the fleet's classifiers."""
+"""The network as the camera uses it: where it comes from, its outputs, and the features of the library's pictures."""
 
 import logging
-from collections.abc import Mapping, Sequence
+import subprocess
+import sys
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from hashlib import sha256
+from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
+import numpy.typing as npt
 
 from bitfleet.common.memory import release_memory
+from bitfleet.datasets import DataError
+from bitfleet.datasets.picture_file import read_picture
 from bitfleet.datasets.site_pictures import digest_of_labels
-from bitfleet.edge.camera.library import Library
+from bitfleet.datasets.stamps import STAMP_BYTES
+from bitfleet.edge.camera.library import Library, Picture
 from bitfleet.edge.camera.names import FleetClasses
-from bitfleet.edge.camera.network import NETWORK_FOLDER
-from bitfleet.edge.camera.similarity import alike
+from bitfleet.edge.camera.similarity import ALIKE, alike, appearance
 from bitfleet.edge.inference.backend import InUse
+from bitfleet.edge.inference.classifier.feature_cache import FeatureCache
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.runtime import SLOTS_FILE, file_stamp, model_path, read_slots
 from bitfleet.edge.inference.session import (
@@ -42,6 +50,77 @@ from bitfleet.protocol.classifier.confidence import factor_of
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.networks import PRETRAINED
+from bitfleet.protocol.text import printable
+
+# --- Network ---
+# Fetches the network for a camera that has no fleet.
+#
+# A child process quantizes it as a new fleet would. That takes the aggregator's libraries and 400 MB for a moment,
+# neither of which the camera process may keep.
+
+NETWORK_FOLDER: Final = "network"
+"""In the camera's folder. The file in it is named after its SHA-256, like the agent's models."""
+FETCH_RETRY_S: Final = (10.0, 30.0, 120.0, 600.0)
+"""The pauses after failures. The last one repeats."""
+FETCHING: Final = "fetching and preparing the network, once; this takes a few seconds, or minutes on a small board"
+NO_EXTRA: Final = "without a fleet, a camera needs the extra 'local-fleet': install it, join a fleet, or give --model"
+FETCH_COMMAND: Final = (sys.executable, "-P", "-m", "bitfleet.camera_network")
+
+
+class Fetcher:
+    """Call `step` for as long as there is no model or it `replaces` the one in use, and `stop` afterwards."""
+
+    def __init__(self, folder: Path, network: str = "") -> None:
+        self._network = network
+        self._folder = folder / NETWORK_FOLDER
+        self._problem = ""
+        self._child: subprocess.Popen[bytes] | None = None
+        self._failures = 0
+        self._due_s = float("-inf")
+
+    def replaces(self, file: Path, spec: str) -> bool:
+        """Whether a model is the camera's own, and not of the network that was asked for."""
+        return bool(self._network) and file.parent == self._folder and not PRETRAINED[self._network].has_spec(spec)
+
+    def step(self, now_s: float) -> str:
+        """Start or check the child, and return what to tell the owner."""
+        if self._child is None and now_s >= self._due_s:
+            self._due_s = now_s + FETCH_RETRY_S[-1]
+            self._problem = self._start() or self._problem or FETCHING
+        elif self._child is not None and self._child.poll() is not None:
+            said = self._child.communicate()[0].decode(errors="replace").strip()
+            code = self._child.returncode
+            reason = printable(said) or "its process was killed, probably for lack of memory"
+            self._problem = f"cannot fetch the network: {reason}" if code else FETCHING
+            self._child, self._due_s = None, now_s + FETCH_RETRY_S[min(self._failures, len(FETCH_RETRY_S) - 1)]
+            self._failures += 1
+        return self._problem
+
+    def _start(self) -> str:
+        if not all(map(find_spec, ("bitfleet.camera_network", "huggingface_hub", "onnx", "sqlalchemy"))):
+            return NO_EXTRA
+        command = *FETCH_COMMAND, self._folder, self._network
+        try:
+            # In its own session it does not get the terminal's Ctrl-C, which would interrupt it twice with `stop`.
+            self._child = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
+            )
+        except OSError as error:
+            return f"cannot fetch the network: {error.strerror}"
+        return ""
+
+    def stop(self) -> None:
+        if self._child is not None:
+            with self._child, suppress(ProcessLookupError):
+                self._child.terminate()
+        self._child = None
+        self._problem = ""
+        self._failures = 0
+        self._due_s = float("-inf")
+
+
+# --- Models ---
 
 log = logging.getLogger(__name__)
 
@@ -166,3 +245,89 @@ def fleet_classifiers(data: bytes, outputs: Sequence[str], facts: Mapping[str, s
     names_K = np.array([outputs[label] for label in found.labels_K.tolist()])
     first_C = np.sort(np.unique(names_K, return_index=True)[1])
     return found.mixed(found.labels_K[first_C], (names_K[first_C, None] == names_K).astype(np.float32))
+
+
+# --- Features ---
+# The features of the library's pictures, in the cache that the agent uses too (`feature_cache`).
+
+TIDY_EVERY: Final = 100
+"""New pictures between two removals of those that are gone."""
+
+
+class LibraryFeatures:
+    """Each picture's features for one backbone. One thread writes, and any may read."""
+
+    def __init__(self, state_dir: Path, model: Model | None = None) -> None:
+        self.key, self.roots, self.alike = (model.key, model.roots, model.alike) if model else (b"", 0, ALIKE)
+        self._scale = model.scale if model else None
+        self._record = model.record if model else None
+        self._cache = None
+        self._added = 0
+        self._failed: set[str] = set()
+        if model is not None:
+            with suppress(OSError):  # on a full card, the camera answers with the fleet's classifier
+                (state_dir / CAMERA_FOLDER).mkdir(parents=True, exist_ok=True)
+                (state_dir / CAMERA_FOLDER / "features").unlink(missing_ok=True)  # the cache of earlier releases
+                self._cache = FeatureCache(state_dir / CAMERA_FOLDER, model, state_dir / WORK_FOLDER)
+
+    @property
+    def is_open(self) -> bool:
+        return self._cache is not None and self._cache.is_intact
+
+    def missing(self, pictures: Sequence[Picture]) -> list[Picture]:
+        if self._cache is None:
+            return []
+        return [each for each in pictures if _stamp(each) not in self._cache.rows and each.stamp not in self._failed]
+
+    def compute(self, folder: Path, picture: Picture, model: Model) -> None:
+        """Read the file as the agent does, so that the two can share its features."""
+        try:
+            self.put(picture, read_picture(folder / picture.name, model.input_shape), model)
+        except DataError:
+            if (folder / picture.name).exists():  # otherwise it has just been labelled
+                self._failed.add(picture.stamp)
+
+    def put(self, picture: Picture, picture_CHW: UInt8, model: Model, features_I: Float32 | None = None) -> None:
+        """Add a picture. `features_I` are those of the frame that it was saved from."""
+        similar_1I = None if features_I is None else model.stored(features_I)[None]
+        try:
+            if self._cache is not None:
+                self._cache.add([_stamp(picture)], picture_CHW[None], model, similar_1I)
+                self._added += 1
+        except OSError:
+            self._failed.add(picture.stamp)
+
+    def records(self, pictures: Sequence[Picture]) -> tuple[list[Picture], npt.NDArray[Any]]:
+        """Return the pictures whose features are known, with their records (`FeatureModel.record`)."""
+        if self._cache is None:
+            return [], np.empty(0, self._record)
+        known, records = self._cache.find([_stamp(each) for each in pictures])
+        return [pictures[at] for at in known], records
+
+    def of(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
+        """Like `records`, but with their features float32[N, I]."""
+        if self._scale is None:
+            return [], np.empty((0, 0), np.float32)
+        known, records = self.records(pictures)
+        return known, self._scale.real(records["values"])
+
+    def appearances(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
+        """Like `of`, but for comparing pictures with each other."""
+        known, x_NI = self.of(pictures)
+        return known, appearance(x_NI, self.roots)
+
+    @property
+    def needs_tidying(self) -> bool:
+        return self._added >= TIDY_EVERY
+
+    def tidy(self, pictures: Collection[Picture]) -> None:
+        """Forget all other pictures, and give those that have failed another try."""
+        self._added = 0
+        self._failed = set()
+        with suppress(OSError):
+            if self._cache is not None:
+                self._cache.forget_all_but({_stamp(each) for each in pictures})
+
+
+def _stamp(picture: Picture) -> bytes:
+    return sha256(picture.stamp.encode(errors="surrogateescape")).digest()[:STAMP_BYTES]

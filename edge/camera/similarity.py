@@ -69,3 +69,14 @@ def groups(x_NI: Float32, count: int) -> list[Int64]:
         group_N[group_N == b] = a
     found = [np.flatnonzero(group_N == group) for group in np.unique(group_N)]
     return [rows[np.argsort(-z_NI[rows] @ z_NI[rows].mean(axis=0))] for rows in sorted(found, key=len, reverse=True)]
+
+
+def worth_labelling(unlabelled_NI: Float32, labelled_MI: Float32, count: int) -> list[Int64]:
+    """Return up to `count` groups of unlabelled pictures, largest first. The one to label is the first of its group.
+
+    Each labelled picture adds a group, so that enough groups are left that have no label yet.
+    """
+    x_AI = np.concatenate([unlabelled_NI, labelled_MI])
+    centred_AI = x_AI - x_AI.mean(axis=0)  # a fixed camera's pictures differ by little beside their common background
+    found = groups(centred_AI, count + len(labelled_MI))
+    return [rows for rows in found if rows.max() < len(unlabelled_NI)][:count]

@@ -10,14 +10,12 @@ from typing import Final
 
 from PIL import Image
 
-from bitfleet.edge.camera.full_size import at_full_size
+from bitfleet.edge.camera.frames import IS_OLD, Scale, at_full_size
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.pace import Pace
-from bitfleet.edge.camera.smoothing import Answer
 from bitfleet.edge.camera.sources.choose import source_of
 from bitfleet.edge.camera.sources.feed import Feed
-from bitfleet.edge.camera.sources.frames import IS_OLD
-from bitfleet.edge.camera.sources.scale import Scale
+from bitfleet.edge.camera.visits import Answer
 from bitfleet.edge.camera.watching import Watcher, cut
 from bitfleet.edge.settings.camera import CameraConfig
 

@@ -1,26 +1,147 @@
-"""The history: each change of a region's answer, and each new visit, with its time and picture.
-
-Each is a file of its own: a line of JSON, followed by the JPEG. So nothing is ever rewritten for a new one, and a
-damaged file loses only itself.
-"""
+"""From the probabilities of single frames to visits: steady answers, the state of each region, and the history."""
 
 import json
 import threading
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
+from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import numpy as np
 
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.edge.camera.outputs.states import State
+from bitfleet.edge.camera.names import Names
 from bitfleet.edge.settings.camera import ALL, Box
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.stored import from_stored
+
+# --- Smoothing ---
+# Turns the probabilities of single frames, which are often wrong for a moment, into a steady answer.
+
+WINDOW: Final = 4
+SURE: Final = 0.6
+"""The answer changes when another class has this mean probability over the window."""
+UNLIKELY: Final = 0.15
+"""If the answer falls below this and no other class is sure, it becomes unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """What a region shows."""
+
+    seen: str
+    confidence: float
+
+
+class Smoother:
+    """Averages the last `window` frames."""
+
+    def __init__(self, window: int = WINDOW) -> None:
+        self._frames = deque[dict[str, float]](maxlen=window)
+        self._seen = UNKNOWN
+
+    def clear(self) -> None:
+        self._frames.clear()
+
+    def add(
+        self, answers: Sequence[str], probabilities_K: Float32, factor: float = 1.0, *, is_alone: bool = False
+    ) -> Answer | None:
+        """Add a frame, and return the answer. None until the window is full. `factor` is that of the `Classifier`.
+
+        A frame that `is_alone` fills the window.
+        """
+        self._frames.append(dict(zip(answers, probabilities_K.tolist(), strict=True)))
+        if is_alone:
+            self._frames.extend([self._frames[-1]] * (self._frames.maxlen or 0))
+        if len(self._frames) != self._frames.maxlen:
+            return None
+        mean = {name: float(np.mean([frame.get(name, 0.0) for frame in self._frames])) for name in answers}
+        best = max(mean, key=mean.__getitem__)
+        if mean[best] >= SURE:
+            self._seen = best
+        elif mean.get(self._seen, 0.0) < UNLIKELY or len(self._frames) == 1 or is_alone:
+            self._seen = UNKNOWN
+        return Answer(self._seen, _calibrated(mean, factor).get(self._seen, 0.0))
+
+
+def _calibrated(probabilities: Mapping[str, float], factor: float) -> dict[str, float]:
+    """Return the probabilities as if the logits of the classes had been multiplied by `factor`."""
+    unknown = probabilities.get(UNKNOWN, 0.0)
+    powers = {name: value**factor for name, value in probabilities.items() if name != UNKNOWN}
+    total = sum(powers.values()) or 1.0
+    return {name: (1 - unknown) * value / total for name, value in powers.items()} | {UNKNOWN: unknown}
+
+
+# --- The state of each region: its answer, and since when ---
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """What a state is about: a region, with its ID (`Choices`), its question and that question's classes."""
+
+    region: str = ""
+    region_id: str = ""
+    question: str = ""
+    classes: tuple[str, ...] = ()
+    names: Names = field(default_factory=Names)
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """A region's answer during one visit, which outputs recognize by `since_s`.
+
+    Attributes:
+        seen: None while there is no answer.
+        since_s: on the monotonic clock.
+        visit: that of the `View`.
+        is_old: whether it began with an old picture. Then it is shown, but is no event.
+        picture: a JPEG of the region at its beginning; may be empty.
+    """
+
+    subject: Subject
+    seen: str | None
+    confidence: float
+    since: str
+    since_s: float
+    visit: int = 0
+    is_old: bool = False
+    picture: bytes = field(default=b"", repr=False)
+
+    @property
+    def region(self) -> str:
+        return self.subject.region
+
+    def as_json(self) -> dict[str, Any]:
+        answer = {"seen": self.seen, "confidence": round(self.confidence, 2), "since": self.since}
+        return {"region": self.region, "question": self.subject.question, **answer}
+
+
+def advanced(
+    before: State | None, subject: Subject, answer: Answer | None, now_s: float, visit: int = 0, *, is_old: bool = False
+) -> State:
+    """Return the state that follows from a new answer."""
+    seen, confidence = (answer.seen, answer.confidence) if answer else (None, 0.0)
+    is_old = is_old and seen is not None
+    is_new_visit = before is not None and seen is not None and not is_old and (before.is_old or before.visit != visit)
+    if before is not None and before.seen == seen and not is_new_visit:
+        return replace(before, subject=subject, confidence=confidence)
+    return State(subject, seen, confidence, datetime.now(UTC).isoformat(timespec="seconds"), now_s, visit, is_old)
+
+
+# --- Visits ---
+# The history: each change of a region's answer, and each new visit, with its time and picture.
+#
+# Each is a file of its own: a line of JSON, followed by the JPEG. So nothing is ever rewritten for a new one, and a
+# damaged file loses only itself.
 
 MAX_VISITS: Final = 2000
 """Two weeks of a busy door, in about 50 MB."""
-SHARE: Final = 0.05
+HISTORY_SHARE: Final = 0.05
 """The history takes at most this share of `keep_bytes`, besides the library."""
 SUFFIX: Final = ".visit"
 DAY_S: Final = 86_400
@@ -54,7 +175,7 @@ class Visits:
     def __init__(self, folder: Path, days: int, keep_bytes: int, has_space: Callable[[int], bool]) -> None:
         self._folder = folder
         self._days = days
-        self._most_bytes = SHARE * keep_bytes
+        self._most_bytes = HISTORY_SHARE * keep_bytes
         self._has_space = has_space
         self._lock = threading.RLock()
         self._visits: dict[int, Visit] = {}

@@ -17,8 +17,7 @@ from bitfleet.common.terminal import say
 from bitfleet.common.urls import is_loopback
 from bitfleet.edge.camera import status
 from bitfleet.edge.camera.launch import replace_process
-from bitfleet.edge.camera.page.address import address_of, host_name, make_certificate
-from bitfleet.edge.camera.page.keys import Keys
+from bitfleet.edge.camera.page.access import Keys, address_of, host_name, make_certificate
 from bitfleet.edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
 from bitfleet.edge.commands.starting import (
     check_sleep,
@@ -119,7 +118,7 @@ def camera(
         sys.stdout.isatty() and chosen.page_port and not (once or keys.digests())
     ):  # a service would write the key to its log
         print_link(f"{address_of(chosen, host_name())}#{keys.add()}", qr_code=not chosen.is_local)
-    from bitfleet.edge.camera.outputs.brokers import announced  # noqa: PLC0415 (it loads the camera's libraries)
+    from bitfleet.edge.camera.home_assistant import announced  # noqa: PLC0415 (it loads the camera's libraries)
 
     member = load_membership(settings.state_dir)
     place = announced(folder)

@@ -30,8 +30,15 @@ from bitfleet.datasets.captures import TAG_LETTERS, identity_of
 from bitfleet.datasets.class_folders import COLLECTIONS, HELD_OUT, TRAINING, is_unlabelled, is_visible
 from bitfleet.datasets.source_layout import RECORD_FILE, SET_ASIDE, UNKNOWN_FOLDER, UNSURE_FOLDER, read_layout
 from bitfleet.edge.inference.answers import Answer
-from bitfleet.edge.inference.sort_record import Entry, SortRecord, State, folded, open_record
-from bitfleet.edge.inference.sorted_layout import SortedLayout, station_folders
+from bitfleet.edge.inference.sort_record import (
+    Entry,
+    SortedLayout,
+    SortRecord,
+    State,
+    folded,
+    open_record,
+    station_folders,
+)
 from bitfleet.edge.inference.sources import Item, Source, examples_below, stored
 from bitfleet.edge.storage.copies import copy_atomic, is_cut_short
 from bitfleet.protocol.classifier.class_names import (

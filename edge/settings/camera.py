@@ -42,7 +42,7 @@ _WITHOUT_SCHEME: Final = r"[^/]*:[^/]*@|\d+(\.\d+){3}(:\d+)?(/|$)|[\w.-]+:\d+(/|
 class Region:
     """A part of a camera's picture, and the question that is asked about it. Both may be the unnamed one.
 
-    With `zoom`, the classifier sees only the part that has changed (`edge.camera.zoom`).
+    With `zoom`, the classifier sees only the part that has changed (`edge.camera.changes`).
     """
 
     box: Box = ALL

@@ -125,7 +125,7 @@ class Verdict(StrEnum):
 
 
 def stages_in(tensors: Mapping[str, Any]) -> tuple[StageResult, ...]:
-    """Read the results of `edge.inference.classifier.stages`."""
+    """Read the results of `edge.inference.classifier.evaluation`."""
     return tuple(StageResult(stage.value, *tensors[stage].tolist()) for stage in Stage if stage in tensors)
 
 

@@ -1,4 +1,4 @@
-"""Write the network for a camera without a fleet into a folder, or print why not (`edge.camera.network`)."""
+"""Write the network for a camera without a fleet into a folder, or print why not (`edge.camera.model`)."""
 
 import signal
 import sys

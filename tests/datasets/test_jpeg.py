@@ -17,7 +17,7 @@ from support.inputs.photographs import park
 from bitfleet.datasets import DataError, jpeg
 from bitfleet.datasets.fast_fit import fit_pixels_fast
 from bitfleet.datasets.picture_file import read_image, read_picture
-from bitfleet.edge.camera.sources.frames import DamagedFrame, decode
+from bitfleet.edge.camera.frames import DamagedFrame, decode
 
 SHAPE = (3, 8, 8)
 END = b"\xff\xd9"

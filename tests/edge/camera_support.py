@@ -13,7 +13,7 @@ from cameras.scenes import jpeg
 from PIL import Image
 from support.inputs.photographs import photographs
 
-from bitfleet.edge.camera.confirmation import Confirmation, Unconfirmed
+from bitfleet.edge.camera.editing import Confirmation, Unconfirmed
 from bitfleet.edge.camera.learning import RELOAD_S, Learner
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.inference.runtime import ModelSlot, Runtime

@@ -24,7 +24,7 @@ from support.servers.mqtt_client import eventually
 import bitfleet
 from bitfleet.aggregator.config import load
 from bitfleet.common.files.arrays import read_arrays
-from bitfleet.edge.inference.classifier import fold_sums
+from bitfleet.edge.inference.classifier import sums
 from bitfleet.edge.measure.document import read_document
 from bitfleet.edge.measure.history import read_history
 from bitfleet.edge.storage.outbox import Residuals
@@ -84,7 +84,7 @@ def test_the_metered_device_keeps_its_residual(orchard: Path, expected: dict[str
 def test_the_large_device_keeps_its_sums_and_measurements(orchard: Path, expected: dict[str, Any]) -> None:
     for name, pictures in expected["pictures in the stored sums of pond"].items():
         file = orchard / "pond" / "work" / name
-        is_stored_N, _ = fold_sums._read(file, read_arrays(file)[0]["keys"])
+        is_stored_N, _ = sums._read_fold(file, read_arrays(file)[0]["keys"])
         assert is_stored_N.sum() == pictures
     measured = {entry.cost.precision: entry.latency_ms for entry in read_history(orchard / "pond")}
     assert {rung: measured[rung] for rung in expected["measured ms of pond"]} == expected["measured ms of pond"]

@@ -1,20 +1,28 @@
-"""The routes for pictures and their classes."""
+"""The routes that show and label pictures: the rows, the classes, the history, and undoing a label."""
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
+from io import BytesIO
 from typing import Final
+
+from PIL import Image
 
 from bitfleet.common.number_formats import plural
 from bitfleet.edge.camera import editing
-from bitfleet.edge.camera.library import Picture, class_name
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.library import Picture, class_name, find_same, in_several_classes, with_copies
 from bitfleet.edge.camera.page import views
-from bitfleet.edge.camera.page.request import Json, Request, path_of
-from bitfleet.edge.camera.page.rows import rows_of
-from bitfleet.edge.camera.same_picture import find_same, in_several_classes, with_copies
-from bitfleet.protocol.classifier.class_names import listed, quoted, split_question
+from bitfleet.edge.camera.page.request import VISITS, Json, Request, name_in, path_of
+from bitfleet.edge.camera.page.views import rows_of
+from bitfleet.edge.camera.visits import Visit
+from bitfleet.edge.camera.watching import QUALITY, cut, jpeg_of
+from bitfleet.protocol.classifier.class_names import listed, quoted, simplified, split_question
 from bitfleet.protocol.text import printable
+
+# --- Pictures and classes ---
 
 GALLERY: Final = 48
 """How many pictures of a class are loaded at a time."""
@@ -143,3 +151,87 @@ def delete_class(request: Request) -> Json:
     name = request.text("name")
     camera.do(partial(editing.rename_class, camera, request.question, name, "", request.confirmation))
     return {"message": f"Deleted the class {quoted(name)}."}
+
+
+# --- The history ---
+
+VISITS_AT_ONCE: Final = 20
+
+
+def history(request: Request) -> Json:
+    """List the newest `count` visits of a question, or only those of the class `seen`."""
+    camera = request.camera
+    count = request.number("count", str(VISITS_AT_ONCE))
+    seen = request.text("seen", "")
+    regions = {region_id: name for name, (_, region_id) in camera.choices.regions.items()}
+    key = simplified(request.question)
+    names = camera.learner.of(request.question).names
+
+    def described(visit: Visit) -> Json:
+        return {
+            "visit": str(visit.number),
+            "at": visit.at,
+            "region": regions.get(visit.region_id, visit.region_id),
+            "seen": visit.seen and (names.title(visit.seen) or visit.seen),
+            "confidence": round(visit.confidence, 2),
+            "label": names.title(visit.label),
+            "picture": request.signed(f"{VISITS}{visit.number}") if visit.size else "",
+        }
+
+    own = (each for each in camera.visits.newest_first() if simplified(each.question) == key)
+    found = [each for each in own if not seen or names.title(each.label or each.seen or "") == seen]
+    return {"visits": list(map(described, found[:count])), "more": len(found) > count}
+
+
+def correct_visit(request: Request) -> Json:
+    """Label a visit's picture."""
+    camera = request.camera
+    if (visit := camera.visits.get(request.number("visit"))) is None or not visit.size:
+        raise ValueError("This picture is gone.")
+    name = chosen_name(request, visit.question)
+    with Image.open(BytesIO(camera.visits.picture(visit))) as picture:
+        jpeg = jpeg_of(cut(picture, visit.focus), QUALITY)
+    answer = labelled(request, [stored(request, jpeg, visit.question, visit.at)], name)
+    set_label(camera, visit.number, answer["name"])
+    if answer["undo"]:
+        answer["undo"] |= {"visit": str(visit.number), "label": visit.label}
+    return answer
+
+
+def set_label(camera: Camera, number: int, label: str) -> None:
+    camera.visits.change(lambda each: replace(each, label=label) if each.number == number else each)
+
+
+def clear_history(request: Request) -> Json:
+    request.confirmation.require("Delete the history of all questions? This cannot be undone.")
+    request.camera.visits.delete(request.camera.visits.newest_first())
+    return {"message": "History cleared."}
+
+
+# --- Undo ---
+# Takes back a label. A picture that was moved or deleted since is left alone, because somebody has decided that.
+
+
+def undo(request: Request) -> Json:
+    """`labels` has the former label for each picture's URL. A `visit` gets its former `label` too."""
+    labels = request.body.get("labels")
+    if not isinstance(labels, dict) or not all(isinstance(label, str) for label in labels.values()):
+        raise ValueError("labels: expected a label for each URL")
+    names = defaultdict[str, list[str]](list)
+    for url, label in labels.items():
+        names[label].append(name_in(url))
+    library = request.camera.learner.library
+    counts = {label: len(library.label(each, label)) for label, each in names.items()}
+    done = [_described(label, count) for label, count in counts.items() if count]
+    if done and "visit" in request.body:
+        set_label(request.camera, request.number("visit"), request.text("label"))
+    message = f"Undone: {', and '.join(done)}." if done else "Nothing was undone."
+    skipped = len(labels) - sum(counts.values())
+    if skipped:
+        message += f" {plural(skipped, 'picture')} had been moved or deleted since, or the class was renamed."
+    return {"message": message, "is_complete": not skipped}
+
+
+def _described(label: str, count: int) -> str:
+    pictures = plural(count, "picture")
+    return f"moved {pictures} back to {quoted(label)}" if label else f"removed the label of {pictures}"

@@ -3,16 +3,102 @@
 import secrets
 import time
 from collections.abc import Callable, Mapping
-from typing import Final
+from dataclasses import asdict
+from functools import partial
+from typing import Any, Final
 
+from bitfleet.common.number_formats import plural
 from bitfleet.common.urls import without_login
+from bitfleet.edge.camera import editing, pace
 from bitfleet.edge.camera.editing import pictures_of
-from bitfleet.edge.camera.page import budget, history, labelling, setup, undo
-from bitfleet.edge.camera.page.live import live_path
-from bitfleet.edge.camera.page.request import Json, Request
+from bitfleet.edge.camera.page import labelling
+from bitfleet.edge.camera.page.request import Json, Request, live_path
 from bitfleet.edge.camera.view import View
-from bitfleet.protocol.classifier.class_names import simplified
+from bitfleet.edge.settings.camera import NAMED, broker, regions
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.protocol.classifier.class_names import quoted, simplified
 from bitfleet.protocol.text import printable
+
+# --- Questions, regions, cameras and the broker ---
+
+
+def _choose(request: Request, key: str, value: Any) -> None:
+    request.camera.do(partial(request.camera.choose, key, value))
+
+
+def save_region(request: Request) -> Json:
+    """Add a region, or change the one named `old`. It is named after its question unless it has a `name`."""
+    old = None if request.body.get("old") is None else request.text("old")
+    question = request.text("question")
+    if not question.strip() and (question or old is None):
+        raise ValueError("A question needs a name, such as gate.")
+    name = request.text("name", "").strip() or question.strip()
+    try:
+        table = {key: request.body[key] for key in ("box", "question", "camera", "zoom") if key in request.body}
+        (region,) = regions({name: table}).values()
+    except ConfigError as error:
+        raise ValueError(str(error).rpartition(": ")[2].capitalize()) from None
+    request.camera.do(partial(editing.save_region, request.camera, old, name, region, request.confirmation))
+    return {"message": "Saved.", "question": region.question}
+
+
+def remove_region(request: Request) -> Json:
+    name = request.text("name")
+    regions = request.camera.choices.config.regions
+    if name not in regions:
+        raise ValueError(f"There is no region {quoted(name)} any more.")
+    request.confirmation.require(f"Remove the region {quoted(name)} and its box? Its pictures are kept.")
+    _choose(request, "region", {key: asdict(each) for key, each in regions.items() if key != name})
+    return {"message": "Region removed. Its labelled pictures are kept."}
+
+
+def delete_question(request: Request) -> Json:
+    question = request.text("question")
+    deleted = request.camera.do(partial(editing.delete_question, request.camera, question, request.confirmation))
+    return {"message": f"Deleted the question and {plural(deleted, 'picture')}."}
+
+
+def set_camera(request: Request) -> Json:
+    """Add a camera, or remove it if `source` is empty. The page cannot name folders or commands on the device."""
+    name = request.text("name").strip()
+    source = request.text("source").strip()
+    if source and not ("://" in source or source in NAMED or source.startswith(("/dev/video", "/dev/v4l/"))):
+        raise ValueError("Expected a URL such as rtsp://10.0.0.5/stream, a device such as /dev/video0, or pi.")
+    if ".." in source and "://" not in source:
+        raise ValueError("Expected a device such as /dev/video0.")
+    more = dict(request.camera.choices.config.more)
+    if source:
+        if name in more and more[name].get("source") != source:
+            request.confirmation.require(f"There is already a camera {quoted(name)}. Replace its address?")
+        more[name] = {key: each for key, each in more.get(name, {}).items() if key != "command"} | {"source": source}
+    elif name in more:
+        request.confirmation.require(f"Remove the camera {quoted(name)} and its address? Its pictures are kept.")
+        del more[name]
+    else:
+        raise ValueError(f"There is no camera {quoted(name)} that can be removed.")
+    _choose(request, "more", more)
+    return {"message": "Camera saved." if source else "Camera removed. Its labelled pictures are kept."}
+
+
+def set_broker(request: Request) -> Json:
+    """Set the broker, or remove it if `url` is empty."""
+    typed = request.text("url").strip()
+    url = broker(typed if "://" in typed or not typed else f"mqtt://{typed}")
+    current = request.camera.choices.config.mqtt
+    if current and url != current:
+        verb = "Replace" if url else "Remove"
+        entities = "" if url else " Home Assistant loses the camera's entities."
+        request.confirmation.require(f"{verb} the broker {without_login(current)}?{entities}")
+    _choose(request, "mqtt", url)
+    return {"message": "Broker saved." if url else "Broker removed."}
+
+
+def send_pictures(request: Request) -> Json:
+    _choose(request, "mqtt_pictures", request.body.get("on"))
+    return {"message": "The broker gets a picture of each visit." if request.body["on"] else "No pictures are sent."}
+
+
+# --- The present state ---
 
 MAX_CLASSES_SHOWN: Final = 40
 """The fleet may know hundreds of classes. The others can be typed."""
@@ -42,7 +128,7 @@ def now(request: Request) -> Json:
         ],
         "questions": [_of_question(request, names[key]) for key in dict.fromkeys(map(simplified, asked))],
         "fleet_questions": learner.fleet.questions[:MAX_CLASSES_SHOWN],
-        "problems": [*camera.problems, *budget.notes(camera.pace, config.every_s)],
+        "problems": [*camera.problems, *pace.budget_notes(camera.pace, config.every_s)],
         "refresh_s": camera.pace.page_pause_s,
         "visits": camera.visits.changes,
         "mqtt": without_login(config.mqtt),
@@ -83,18 +169,18 @@ ROUTES: Final[Mapping[tuple[str, str], Callable[[Request], Json]]] = {
     ("GET", "classes"): labelling.classes,
     ("GET", "gallery"): labelling.gallery,
     ("POST", "label"): labelling.label,
-    ("POST", "undo"): undo.undo,
+    ("POST", "undo"): labelling.undo,
     ("POST", "delete"): labelling.delete,
     ("POST", "keep"): labelling.keep,
     ("POST", "rename-class"): labelling.rename_class,
     ("POST", "delete-class"): labelling.delete_class,
-    ("GET", "history"): history.history,
-    ("POST", "correct"): history.correct,
-    ("POST", "clear-history"): history.clear,
-    ("POST", "region"): setup.save_region,
-    ("POST", "remove-region"): setup.remove_region,
-    ("POST", "delete-question"): setup.delete_question,
-    ("POST", "camera"): setup.set_camera,
-    ("POST", "broker"): setup.set_broker,
-    ("POST", "send-pictures"): setup.send_pictures,
+    ("GET", "history"): labelling.history,
+    ("POST", "correct"): labelling.correct_visit,
+    ("POST", "clear-history"): labelling.clear_history,
+    ("POST", "region"): save_region,
+    ("POST", "remove-region"): remove_region,
+    ("POST", "delete-question"): delete_question,
+    ("POST", "camera"): set_camera,
+    ("POST", "broker"): set_broker,
+    ("POST", "send-pictures"): send_pictures,
 }

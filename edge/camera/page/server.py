@@ -25,12 +25,10 @@ from urllib.parse import parse_qsl
 
 from bitfleet.datasets import DataError
 from bitfleet.edge.camera.camera import Camera
-from bitfleet.edge.camera.confirmation import Unconfirmed
+from bitfleet.edge.camera.editing import Unconfirmed
 from bitfleet.edge.camera.library import NoSpace
-from bitfleet.edge.camera.page.address import CERTIFICATE_FILE, address_of, host_name, is_own
-from bitfleet.edge.camera.page.keys import Keys, digest_of
-from bitfleet.edge.camera.page.live import LiveFrames
-from bitfleet.edge.camera.page.request import Request, is_picture, jpeg_at
+from bitfleet.edge.camera.page.access import CERTIFICATE_FILE, Keys, address_of, digest_of, host_name, is_own
+from bitfleet.edge.camera.page.request import LiveFrames, Request, is_picture, jpeg_at
 from bitfleet.edge.camera.page.routes import ROUTES
 from bitfleet.protocol.wire.spending import Use
 

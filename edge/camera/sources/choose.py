@@ -9,10 +9,10 @@ from urllib.parse import urlsplit
 
 from PIL.Image import Transpose
 
-from bitfleet.edge.camera.reasons import CameraError
-from bitfleet.edge.camera.sources import pi, program, snapshot, stream, topic, usb
+from bitfleet.edge.camera.connections import CameraError
+from bitfleet.edge.camera.frames import Frames, Source
+from bitfleet.edge.camera.sources import program, snapshot, stream, topic, usb
 from bitfleet.edge.camera.sources.folder import Folder
-from bitfleet.edge.camera.sources.frames import Frames, Source
 from bitfleet.edge.inference.sources import FrameFormat
 from bitfleet.edge.settings.camera import HTTP, MQTT, NAMED, CameraConfig
 
@@ -65,9 +65,9 @@ def _usb_cameras() -> list[Path]:
 
 
 def _attached(name: str, view: str, warm_up_s: float) -> Frames:
-    listing = "" if name == "jetson" else pi.first_camera()
+    listing = "" if name == "jetson" else program.first_pi_camera()
     if name == "pi" or listing:
-        return program.frames(*pi.command(listing, view), warm_up_s, pi.PROGRAM)
+        return program.frames(*program.pi_command(listing, view), warm_up_s, program.PI_PROGRAM)
     if name == "auto" and (cameras := _usb_cameras()):
         return _usb(cameras[0], warm_up_s)
     if name == "jetson" or ARGUS.exists():

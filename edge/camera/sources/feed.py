@@ -14,10 +14,18 @@ from PIL import Image
 
 from bitfleet.common.threads import running_thread
 from bitfleet.datasets.fit import Size, turned_size
-from bitfleet.edge.camera.full_size import FULL_SIZE, at_full_size
-from bitfleet.edge.camera.reasons import CameraError, LoginRejected
-from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source
-from bitfleet.edge.camera.sources.scale import Scale
+from bitfleet.edge.camera.connections import CameraError, LoginRejected
+from bitfleet.edge.camera.frames import (
+    FIRST_FRAME_S,
+    FULL_SIZE,
+    KEY_FRAMES,
+    DamagedFrame,
+    Frame,
+    Patience,
+    Scale,
+    Source,
+    at_full_size,
+)
 
 log = logging.getLogger(__name__)
 

@@ -5,11 +5,12 @@ import time
 from functools import partial
 from typing import Final
 
+from bitfleet.edge.camera import frames as jpeg
 from bitfleet.edge.camera import http_client
+from bitfleet.edge.camera.connections import CameraError
+from bitfleet.edge.camera.frames import FIRST_FRAME_S, MAX_BYTES, STALL_S, Frames, Patience, decode
 from bitfleet.edge.camera.http_client import Response
-from bitfleet.edge.camera.reasons import CameraError
-from bitfleet.edge.camera.sources import jpeg, stream
-from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S, MAX_BYTES, STALL_S, Frames, Patience, decode
+from bitfleet.edge.camera.sources import stream
 
 HEAD_BYTES: Final = 1024
 """The headers of a part of Motion JPEG end within this many bytes."""

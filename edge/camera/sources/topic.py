@@ -10,9 +10,8 @@ from paho.mqtt.client import MQTTMessage
 from paho.mqtt.enums import MQTTErrorCode
 
 from bitfleet.common.urls import without_pin
-from bitfleet.edge.camera.mqtt_client import client_for
-from bitfleet.edge.camera.reasons import CameraError, LoginRejected, reason_for
-from bitfleet.edge.camera.sources.frames import MAX_BYTES, Frames, decode
+from bitfleet.edge.camera.connections import CameraError, LoginRejected, client_for, reason_for
+from bitfleet.edge.camera.frames import MAX_BYTES, Frames, decode
 from bitfleet.edge.connection.mqtt import Address
 
 KEEP_ALIVE_S: Final = 4

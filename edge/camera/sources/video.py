@@ -19,7 +19,7 @@ from PIL import Image
 
 from bitfleet.datasets.fit import Size
 from bitfleet.edge.camera.changes import SIDE, Changes
-from bitfleet.edge.camera.sources.frames import KEY_FRAMES, Frame, decode
+from bitfleet.edge.camera.frames import KEY_FRAMES, Frame, decode
 
 AWAKE_S: Final = 8.0
 """After a change, all frames are decoded for this long."""

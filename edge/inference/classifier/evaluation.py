@@ -1,28 +1,224 @@
-"""Evaluate the fleet's classifiers on the features of a device's validation pictures."""
+"""Evaluates the fleet's classifiers on the features of a device's validation pictures."""
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.common.files.arrays import Arrays
+from bitfleet.common.files.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
 from bitfleet.datasets.dataset import Labels, Numbers
-from bitfleet.edge.inference.classifier.feature_cache import Features
-from bitfleet.edge.inference.classifier.feature_model import Scale
-from bitfleet.edge.inference.classifier.held_out_unknown import with_unknown
-from bitfleet.edge.inference.classifier.learner import SiteLearner
+from bitfleet.edge.inference.classifier.feature_cache import NOISE_SUFFIX, Features
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel, Scale
+from bitfleet.edge.inference.classifier.learner import Mask, SiteLearner
 from bitfleet.edge.inference.classifier.own_classifier import Personalizer
-from bitfleet.edge.inference.classifier.stages import Comparison
 from bitfleet.protocol.classifier import confidence
 from bitfleet.protocol.classifier.class_names import positions
-from bitfleet.protocol.classifier.feature_sums import HELD_OUT_FOLDS
+from bitfleet.protocol.classifier.confidence import spans_folds
+from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS, FeatureSums
 from bitfleet.protocol.classifier.held_out import Grouping, HeldOut, Score, class_bits, encode_grouping, encode_score
 from bitfleet.protocol.classifier.linear import REPORTED_UNKNOWN, UNKNOWN_ANSWER, LinearClassifier
+from bitfleet.protocol.classifier.regions import Region, noise_pictures
 from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.messages import Stage
+
+# --- Held out unknown ---
+# Find the pictures that a model would call `unknown` if it had not learned from them.
+#
+# A file's rule is fitted to all labelled pictures, and so knows them. Here it is fitted again, without each fold.
+# A device has only its own pictures for that, whereas the fleet's rule covers more.
+
+MOST_RULE_PICTURES: Final = 1000
+"""The rule is fitted to a sample. More pictures would hardly change it."""
+
+
+def with_unknown(features: Features, model: FeatureModel, folds: int) -> Features:
+    """Mark the unknown pictures among those of the first `folds` folds. A float model has no rule."""
+    if model.precision.is_float:
+        return features
+    is_unknown_N = np.zeros(len(features), bool)
+    for part in _held_back_together(features, folds):
+        is_held_N = np.isin(features.folds_N, part)
+        if region := _region_of(features.take(np.flatnonzero(~is_held_N)), model):
+            blocks = features.take(np.flatnonzero(is_held_N)).blocks()
+            residuals = [region.residuals(codes_BI.astype(np.uint8)) for codes_BI, *_ in blocks]
+            is_unknown_N[is_held_N] = np.concatenate(residuals) > region.limit
+    return replace(features, unknown_rows_M=features.rows_N[is_unknown_N])
+
+
+def _held_back_together(features: Features, folds: int) -> Iterator[list[int]]:
+    """Each validation fold is held back alone, and the others in two halves, since every fit takes time."""
+    present = [fold for fold in np.unique(features.folds_N).tolist() if fold < folds]
+    yield from ([fold] for fold in present if fold < HELD_OUT_FOLDS)
+    others = [fold for fold in present if fold >= HELD_OUT_FOLDS]
+    yield from filter(None, (others[::2], others[1::2]))
+
+
+def _region_of(features: Features, model: FeatureModel) -> Region | None:
+    """None if the pictures are too few for a rule, or in one fold, which cannot show how days or objects differ."""
+    some = features.sample(MOST_RULE_PICTURES)
+    classes = len(np.unique(some.labels_N))
+    if len(some) - classes < confidence.LEAST_PICTURES or len(np.unique(some.folds_N)) < 2:
+        return None
+    codes_NI = some.records["values"][some.rows_N][:, : model.roots or None]
+    sums = FeatureSums.of(codes_NI, some.labels_N, some.folds_N)
+    noise_NI = _noise_codes(features, model)
+    return confidence.region_for(sums, 0, noise_NI, model.network.spec, is_fine_tuned=model.is_trained)
+
+
+def _noise_codes(features: Features, model: FeatureModel) -> UInt8:
+    """They are kept beside the cache, because loading the model takes seconds on a small board."""
+    assert features.file is not None, "they come from `features_of`"
+    path = features.file.with_suffix(NOISE_SUFFIX)
+    with suppress(OSError, DamagedArrays, KeyError):
+        return read_arrays(path)[0]["codes"].astype(np.uint8)
+    codes_NI = model.extractor.stored(noise_pictures(model.network.input_shape)).astype(np.uint8)
+    with suppress(OSError):  # a full disk only costs time
+        write_arrays(path, {"codes": codes_NI}, {}, lasting=False)
+    return codes_NI
+
+
+# --- Stages ---
+# Compare a device's accuracy alone, with the fleet and fine-tuned, on the same validation pictures (BF-241).
+#
+# Fine-tuning replaces the pretrained backbone, so each picture's results on that are kept in a file for each rung.
+
+MOST_CHANGE: Final = 0.25
+"""Kept results expire when this share of the pictures has changed, or fine-tuning would be credited with new labels."""
+
+
+class _Results(NamedTuple):
+    """For each stage, which of the pictures `keys_N` it classifies correctly. Only those in `counts_N` count."""
+
+    keys_N: npt.NDArray[np.uint64]
+    counts_N: Mask
+    correct: dict[str, Mask]
+    backbone: bytes
+    fleet_pictures: int
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """A model and its held-out classifiers, on the pictures of their classes.
+
+    Only the device's own classifier takes noticeable energy, so it is not solved if the device `lacks_energy`.
+    """
+
+    learner: SiteLearner
+    held_out: HeldOut
+    fleet_pictures: int
+    folder: Path
+    lacks_energy: bool = False
+
+    @property
+    def features(self) -> Features:
+        return self.learner.features
+
+    @property
+    def model(self) -> FeatureModel:
+        return self.learner.model
+
+    def counts(self) -> Arrays:
+        """Return the numbers of each `StageResult`, by stage."""
+        if not self.model.is_trained:
+            found = self._measure(Stage.ALONE, Stage.FLEET)
+            return self._counted(found.correct, found.counts_N)
+        before = self._before_training()
+        if before is None:
+            found = self._measure(Stage.OWN_CLASSIFIER, Stage.FINE_TUNED)
+            return self._counted(found.correct, found.counts_N)
+        tuned = {Stage.FINE_TUNED.value: self._correct(self.held_out)}
+        counts_N = before.counts_N & self._counts_N
+        earlier = self._counted(before.correct, counts_N if counts_N.any() else before.counts_N)
+        return earlier | self._counted(tuned, counts_N)
+
+    def _measure(self, own: Stage, shared: Stage) -> _Results:
+        correct = {shared.value: self._correct(self.held_out)}
+        if self.fleet_pictures != len(self.features):
+            correct |= self._alone(own)
+        elif shared is Stage.FLEET:
+            correct = {Stage.ONLY_DEVICE.value: correct[shared]}
+        found = _Results(self._keys_N, self._counts_N, correct, self._basis, self.fleet_pictures)
+        with suppress(OSError):  # a full disk must not fail the evaluation
+            _write_results(self._path(own), found)
+        return found
+
+    def _alone(self, own: Stage) -> dict[str, Mask]:
+        """The labels of other devices do not change this result, so it is reused."""
+        kept = _read_results(self._path(own))
+        is_current = kept and kept.backbone == self._basis and np.array_equal(kept.keys_N, self._keys_N)
+        if kept and is_current and own in kept.correct:
+            return {own.value: kept.correct[own]}
+        if self.lacks_energy:
+            return {}
+        is_learned_N = spans_folds(self.features.labels_N, self.features.folds_N)
+        return {own.value: self._correct(self.learner.validate_alone(self.held_out.labels_K)) & is_learned_N}
+
+    def _before_training(self) -> _Results | None:
+        """Return the kept results in the order of the present pictures, unless they have expired."""
+        kept = _read_results(self._path(Stage.ALONE))
+        if kept is None or len(np.setxor1d(kept.keys_N, self._keys_N)) > MOST_CHANGE * len(kept.keys_N):
+            return None
+        rows = {key: row for row, key in enumerate(kept.keys_N.tolist())}
+        rows_N = np.array([rows.get(key, -1) for key in self._keys_N.tolist()])
+        correct = {stage: each[rows_N] for stage, each in kept.correct.items()}
+        if abs(self.fleet_pictures - kept.fleet_pictures) > MOST_CHANGE * kept.fleet_pictures:
+            correct.pop(Stage.FLEET, None)
+        if Stage.ONLY_DEVICE in correct and self.fleet_pictures != len(self.features):
+            correct[Stage.ALONE.value] = correct.pop(Stage.ONLY_DEVICE)
+        if correct.keys() <= {Stage.FLEET}:
+            return None
+        return kept._replace(keys_N=self._keys_N, counts_N=kept.counts_N[rows_N] & (rows_N >= 0), correct=correct)
+
+    def _correct(self, classifiers: HeldOut) -> Mask:
+        return self.learner.is_correct(classifiers) & ~self.features.is_unknown_N
+
+    def _counted(self, correct: dict[str, Mask], counts_N: Mask) -> Arrays:
+        groups = self.features.groups
+        in_groups = groups.take(np.flatnonzero(counts_N)).count() if groups else counts_N.sum()
+        found = Arrays()
+        for stage, correct_N in correct.items():
+            labels_M = self.held_out.labels_K if stage in {Stage.FLEET, Stage.FINE_TUNED} else self.features.labels_N
+            found[stage] = np.array([correct_N[counts_N].sum(), counts_N.sum(), in_groups, len(np.unique(labels_M))])
+        return found
+
+    @cached_property
+    def _basis(self) -> bytes:
+        """Identify the backbone and the turns. Otherwise the fleet would be credited with what turns gain."""
+        turns_N = self.features.turns_N
+        return self.model.key + (b"" if turns_N is None else np.bincount(turns_N).tobytes())
+
+    @cached_property
+    def _counts_N(self) -> Mask:
+        return self.learner.is_asked(self.held_out) & self.learner.is_judged(self.held_out)
+
+    @cached_property
+    def _keys_N(self) -> npt.NDArray[np.uint64]:
+        """Identify each picture together with its class and fold."""
+        features = self.features
+        pixels_N = np.frombuffer(features.records["pixels"][features.rows_N].tobytes(), np.uint64)[::2]
+        return pixels_N ^ (features.labels_N * FOLDS + features.folds_N).astype(np.uint64)
+
+    def _path(self, own: Stage) -> Path:
+        return self.folder / f"{self.model.precision}@{self.model.network.input_shape[-1]}.{own}"
+
+
+def _write_results(path: Path, found: _Results) -> None:
+    arrays: Arrays = {"keys": found.keys_N, "counts": found.counts_N, **found.correct}
+    write_arrays(path, arrays, {"backbone": found.backbone, "fleet_pictures": found.fleet_pictures}, lasting=False)
+
+
+def _read_results(path: Path) -> _Results | None:
+    try:
+        arrays, values = read_arrays(path)
+        return _Results(arrays.pop("keys"), arrays.pop("counts"), arrays, values["backbone"], values["fleet_pictures"])
+    except (OSError, DamagedArrays, KeyError):
+        return None
 
 
 class _Block(NamedTuple):

@@ -22,7 +22,7 @@ import numpy.typing as npt
 from bitfleet.datasets.dataset import Labels
 from bitfleet.edge.inference.classifier.feature_cache import Features, few_rows_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.fold_sums import fold_sums, total_sums
+from bitfleet.edge.inference.classifier.sums import fold_sums, total_sums
 from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.class_names import labels_by_question
 from bitfleet.protocol.classifier.estimates import without_own

@@ -13,7 +13,7 @@ from bitfleet.datasets.source import StoredFiles
 from bitfleet.edge.inference.classifier.feature_cache import BLOCK, FeatureCache
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.learner import SiteLearner
-from bitfleet.edge.inference.classifier.teaching import _fill
+from bitfleet.edge.inference.classifier.unlabelled import _fill
 from bitfleet.edge.inference.session import PersonalClassifier
 from bitfleet.edge.storage.files import CAMERA_FOLDER
 from bitfleet.protocol.classifier import confidence, site

@@ -17,9 +17,9 @@ from typing import Any, Final
 import numpy as np
 
 from bitfleet.common.installation import PACKAGE
-from bitfleet.edge.camera.reasons import CameraError, reason_for
+from bitfleet.edge.camera.connections import CameraError, reason_for
+from bitfleet.edge.camera.frames import DamagedFrame
 from bitfleet.edge.camera.sources.choose import source_of
-from bitfleet.edge.camera.sources.frames import DamagedFrame
 from bitfleet.edge.inference.models import from_file
 from bitfleet.edge.inference.providers import NO_DEVICE, WRONG_ANSWERS, ProviderFailed, selected
 from bitfleet.edge.inference.session import INPUT_NAME, runtime, session_of

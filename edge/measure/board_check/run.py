@@ -17,7 +17,7 @@ import psutil
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.datasets import DataError
 from bitfleet.edge.camera import status
-from bitfleet.edge.camera.reasons import reason_for
+from bitfleet.edge.camera.connections import reason_for
 from bitfleet.edge.camera.sources.choose import source_of
 from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from bitfleet.edge.measure.board_check import parts

@@ -10,7 +10,7 @@ from typing import Annotated, Any, ClassVar, Final
 import typer
 
 from bitfleet.common.terminal import say
-from bitfleet.edge.camera.page.keys import digest_of, new_key
+from bitfleet.edge.camera.page.access import digest_of, new_key
 from bitfleet.edge.commands.camera import print_link
 from bitfleet.edge.commands.options import JOIN_TOKEN, join_token
 from bitfleet.edge.settings.config import parse_config, read_toml

@@ -22,7 +22,7 @@ from bitfleet.datasets.class_folders import PICTURES, pictures_of, split_column
 from bitfleet.datasets.labelled_files import MAX_FILES, labelled_files
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.datasets.source_layout import is_sorted, read_layout, unlabelled_files
-from bitfleet.edge.camera.picking import worth_labelling
+from bitfleet.edge.camera.similarity import worth_labelling
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path
 from bitfleet.edge.inference.session import ModelRefused

@@ -25,7 +25,7 @@ from bitfleet.datasets.stamps import STAMP_BYTES
 from bitfleet.edge.agent.tasks import STEPS, Encoded
 from bitfleet.edge.inference.classifier.feature_cache import MAGIC, cache_in, features_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.suspect_labels import find_suspects
+from bitfleet.edge.inference.classifier.picture_checks import find_suspects
 from bitfleet.edge.inference.session import runtime
 from bitfleet.edge.inference.sources import Item
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest

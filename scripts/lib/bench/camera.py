@@ -53,9 +53,9 @@ from bitfleet.edge.camera.classifier import Classifier, Labelled, fit
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.camera.model import Model
-from bitfleet.edge.camera.page.rows import PER_ROW
+from bitfleet.edge.camera.page.views import PER_ROW
 from bitfleet.edge.camera.similarity import appearance, groups
-from bitfleet.edge.camera.smoothing import WINDOW, Smoother
+from bitfleet.edge.camera.visits import WINDOW, Smoother
 from bitfleet.edge.camera.watching import SIDE, Watcher
 from bitfleet.edge.settings.camera import WHOLE
 from bitfleet.protocol.classifier.confidence import UNKNOWN

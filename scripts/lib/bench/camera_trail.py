@@ -24,8 +24,8 @@ from bench import video
 from bitfleet.datasets.captures import DAY_S
 from bitfleet.edge.camera.learning import MAX_LEARNED, RELOAD_S, Learner
 from bitfleet.edge.camera.library import Library
-from bitfleet.edge.camera.network import NETWORK_FOLDER
-from bitfleet.edge.camera.page.rows import rows_of
+from bitfleet.edge.camera.model import NETWORK_FOLDER
+from bitfleet.edge.camera.page.views import rows_of
 from bitfleet.edge.camera.watching import Watcher
 from bitfleet.edge.settings.camera import Region
 from bitfleet.edge.storage.files import CAMERA_FOLDER

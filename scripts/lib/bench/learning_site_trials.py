@@ -10,7 +10,7 @@ import numpy as np
 
 from bitfleet.datasets import DataError
 from bitfleet.datasets.labelled_files import labelled_files
-from bitfleet.edge.camera.picking import worth_labelling
+from bitfleet.edge.camera.similarity import worth_labelling
 from bitfleet.protocol.classifier.feature_sums import Int64
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.simulation.local.photo_fleet import Photographs

@@ -34,7 +34,7 @@ from bitfleet.aggregator.planner.waits import Wait
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.inference.classifier.feature_cache import Features, features_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.fold_sums import total_sums
+from bitfleet.edge.inference.classifier.sums import total_sums
 from bitfleet.edge.inference.session import session_of, verified_session, with_features
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.classifier import confidence, regions

@@ -19,9 +19,8 @@ from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
-from bitfleet.edge.inference.carrying_over import carry_over, keep_unchanged
 from bitfleet.edge.inference.classifier.feature_tasks import answer
-from bitfleet.edge.inference.runtime import ModelSlot, Runtime, model_path
+from bitfleet.edge.inference.runtime import ModelSlot, Runtime, carry_over, keep_unchanged, model_path
 from bitfleet.edge.inference.session import PersonalClassifier
 from bitfleet.edge.training.process import FeaturesRequest
 from bitfleet.edge.training.task import read_result

@@ -16,7 +16,7 @@ from support.inputs.cards import PI_OS, package
 from support.servers.programs import needs
 
 from bitfleet.edge.agent.agent_update import read_key
-from bitfleet.edge.camera.page.keys import digest_of
+from bitfleet.edge.camera.page.access import digest_of
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.package.bundle import read_private
 

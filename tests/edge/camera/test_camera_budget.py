@@ -12,14 +12,11 @@ from cameras.network_camera import NetworkCamera
 from support.servers.mqtt_client import eventually
 
 from bitfleet.edge.camera import status
-from bitfleet.edge.camera.accounting import Accountant
-from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.accounting import Accountant, OwnLimit
+from bitfleet.edge.camera.camera import FRAME_KNOWN_S, Camera, StatusReporter
 from bitfleet.edge.camera.choices import Choices
-from bitfleet.edge.camera.demand import Demand
 from bitfleet.edge.camera.learning import Learner
-from bitfleet.edge.camera.limits import OwnLimit
-from bitfleet.edge.camera.pace import Pace
-from bitfleet.edge.camera.reporting import FRAME_KNOWN_S, StatusReporter
+from bitfleet.edge.camera.pace import Demand, Pace
 from bitfleet.edge.camera.view import CURRENT_S, View
 from bitfleet.edge.camera.watching import Watcher
 from bitfleet.edge.settings.camera import WHOLE, CameraConfig

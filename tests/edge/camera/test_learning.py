@@ -13,12 +13,11 @@ from scipy.cluster.hierarchy import fcluster, ward
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.datasets.groups import Groups
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.camera.classifier import Classifier, Labelled, fit
+from bitfleet.edge.camera.classifier import DAY_S, AccuracyHistory, Classifier, Labelled, fit
 from bitfleet.edge.camera.learning import NO_MODEL, Learner
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.camera.model import Model
-from bitfleet.edge.camera.page.rows import rows_of
-from bitfleet.edge.camera.review import DAY_S, History
+from bitfleet.edge.camera.page.views import rows_of
 from bitfleet.edge.camera.similarity import groups, unit
 from bitfleet.edge.inference.classifier.feature_cache import features_of
 from bitfleet.edge.inference.classifier.feature_model import Extractor, FeatureModel
@@ -278,6 +277,6 @@ def test_a_damaged_model_falls_back_to_the_previous_one_and_is_retried(tmp_path:
 def test_last_weeks_accuracy_survives_restarts_and_wrong_clocks(tmp_path: Path) -> None:
     start = 21_000 * DAY_S
     for day, right in ((-21_000, 1), (900, 2), (0, 30), (1, 41), (5, 46)):
-        History(tmp_path / "history").add(Accuracy(50, right), start + day * DAY_S)
-    history = History(tmp_path / "history")
+        AccuracyHistory(tmp_path / "history").add(Accuracy(50, right), start + day * DAY_S)
+    history = AccuracyHistory(tmp_path / "history")
     assert [history.last_week(start + day * DAY_S) for day in (6, 8, 999)] == [None, Accuracy(50, 41), Accuracy(50, 46)]

@@ -11,8 +11,7 @@ from PIL import Image
 from bitfleet.datasets import DataError
 from bitfleet.datasets.source import open_folder
 from bitfleet.edge.camera import library as module
-from bitfleet.edge.camera.library import Library, NoSpace
-from bitfleet.edge.camera.same_picture import find_same
+from bitfleet.edge.camera.library import Library, NoSpace, find_same
 
 
 def test_a_label_is_a_folder_that_the_agent_reads(tmp_path: Path) -> None:

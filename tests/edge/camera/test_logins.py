@@ -25,10 +25,10 @@ from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from bitfleet.edge.camera import login
+from bitfleet.edge.camera import http_client
+from bitfleet.edge.camera.connections import CameraError, LoginRejected
 from bitfleet.edge.camera.http_client import post
-from bitfleet.edge.camera.page.address import CERTIFICATE_FILE, make_certificate
-from bitfleet.edge.camera.reasons import CameraError, LoginRejected
+from bitfleet.edge.camera.page.access import CERTIFICATE_FILE, make_certificate
 from bitfleet.edge.camera.sources import feed
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.settings.checks import ConfigError
@@ -105,10 +105,12 @@ def pin_of(pem: Path) -> str:
 
 
 def test_the_example_of_rfc_7616(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(login.secrets, "token_hex", lambda _: "f2/wE4q74E6zIJEtWaHKaf5wv/H5QzzpXusqGemxURZJ")
+    monkeypatch.setattr(http_client.secrets, "token_hex", lambda _: "f2/wE4q74E6zIJEtWaHKaf5wv/H5QzzpXusqGemxURZJ")
     challenge = 'Digest realm="http-auth@example.org", qop="auth, auth-int", algorithm=SHA-256,'
     challenge += ' nonce="7ypf/xlj9XXwfDPEoM4URrv/xwf94BcCAzFZH4GiTo0v"'
-    answer = login.Login(urlsplit("http://Mufasa:Circle of Life@example.org"), login.challenges_in([challenge]))
+    answer = http_client.Login(
+        urlsplit("http://Mufasa:Circle of Life@example.org"), http_client.challenges_in([challenge])
+    )
     assert "753927fa0e85d155564e2e272a28d1802ca10daf4496794697cf8db5856cb6c1" in answer.header("GET", "/dir/index.html")
 
 

@@ -20,14 +20,11 @@ from support.servers.programs import needs, needs_mosquitto
 
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.server.home_assistant import unique
+from bitfleet.edge.camera import actions, home_assistant
+from bitfleet.edge.camera.actions import Action, why_never
+from bitfleet.edge.camera.home_assistant import Brokers, HomeAssistant, Topics, announced, identifier
 from bitfleet.edge.camera.names import FleetClasses, Names
-from bitfleet.edge.camera.outputs import actions, home_assistant
-from bitfleet.edge.camera.outputs.actions import Action, why_never
-from bitfleet.edge.camera.outputs.brokers import Brokers, announced
-from bitfleet.edge.camera.outputs.discovery import Topics, identifier
-from bitfleet.edge.camera.outputs.home_assistant import HomeAssistant
-from bitfleet.edge.camera.outputs.states import Subject, advanced
-from bitfleet.edge.camera.smoothing import Answer
+from bitfleet.edge.camera.visits import Answer, Subject, advanced
 from bitfleet.edge.connection.mqtt import Address
 from bitfleet.edge.settings.camera import CameraConfig, Rule
 from bitfleet.provisioning import machine

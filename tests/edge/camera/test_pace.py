@@ -5,8 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from bitfleet.edge.camera.pace import Pace
-from bitfleet.edge.camera.page.budget import notes
+from bitfleet.edge.camera.pace import Pace, budget_notes
 from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.system.credit import Credit, Limit
 from bitfleet.protocol.costs.budget import DAY_S, HOUR_S, LEAST_SHARE, Budget
@@ -48,19 +47,19 @@ def test_it_spends_its_budget_at_an_even_rate(look_j: float, waiting_j: float) -
 @pytest.mark.scenario
 def test_an_ample_budget_changes_nothing() -> None:
     pace, looks = play(30_000, 0.3, 500)
-    assert (len(looks), notes(pace, 1), pace.page_pause_s) == (SECONDS, [], 1)
+    assert (len(looks), budget_notes(pace, 1), pace.page_pause_s) == (SECONDS, [], 1)
 
 
 def test_a_budget_of_nothing_allows_no_look() -> None:
     pace, looks = play(0, 0.3, 500)
     assert not looks
-    assert "takes no pictures" in notes(pace, 1)[0]
+    assert "takes no pictures" in budget_notes(pace, 1)[0]
 
 
 def test_in_debt_it_keeps_its_least_share_and_names_a_budget_that_works() -> None:
     pace, looks = play(400, 0.3, 801)
     assert looks[-1] - looks[-2] == pytest.approx(DAY_S * 0.3 / (LEAST_SHARE * 400), abs=1.5)
-    waiting, rate = notes(pace, 1)
+    waiting, rate = budget_notes(pace, 1)
     assert "the smallest budget that works is 1,542 J" in waiting
     assert f"once in 22 minutes; {pace.credit.use.used_j / 400:.0%} of" in rate
     _, looks = play(1542, 0.3, 801)
@@ -75,7 +74,7 @@ def test_an_open_page_takes_a_tenth_of_the_budget() -> None:
 
 
 def test_the_page_says_that_idle_power_exceeds_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bitfleet.edge.camera.page.budget._idle_j", lambda: 36_000)
+    monkeypatch.setattr("bitfleet.edge.camera.pace._idle_j", lambda: 36_000)
     pace = Pace()
     pace.follow(Credit.full(Limit(Budget(wh=5), 900)), 0)
-    assert "idle power alone, 10 Wh a day, exceeds" in notes(pace, 1)[0]
+    assert "idle power alone, 10 Wh a day, exceeds" in budget_notes(pace, 1)[0]

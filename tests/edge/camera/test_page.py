@@ -30,7 +30,7 @@ from support.servers.programs import needs
 
 from bitfleet.edge.camera import status
 from bitfleet.edge.camera.library import Library
-from bitfleet.edge.camera.page.keys import digest_of
+from bitfleet.edge.camera.page.access import digest_of
 from bitfleet.simulation.local.processes import Children
 
 pytestmark = pytest.mark.processes

@@ -13,7 +13,7 @@ from support.servers.mqtt_client import eventually
 from bitfleet.aggregator.models.classes.growing import GrowingList
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.camera import editing, network
+from bitfleet.edge.camera import editing, model
 from bitfleet.edge.camera.camera import Camera
 from bitfleet.edge.camera.choices import Choices
 from bitfleet.edge.camera.learning import NO_MODEL, Learner
@@ -171,7 +171,7 @@ def test_a_network_that_cannot_be_fetched_is_tried_again(tmp_path: Path, monkeyp
     install(tmp_path / "hub")
     (tmp_path / "camera").mkdir()
     script = 'test -e "$0.online" || { echo "no internet"; exit 1; }; cp -r "$0/models" "$1"'
-    monkeypatch.setattr(network, "COMMAND", ("sh", "-c", script, str(tmp_path / "hub")))
+    monkeypatch.setattr(model, "FETCH_COMMAND", ("sh", "-c", script, str(tmp_path / "hub")))
     assert caught_up(Learner(Library(tmp_path / "pictures", 10**9), tmp_path)).problem == NO_MODEL
     learner = Learner(Library(tmp_path / "pictures", 10**9), tmp_path, is_alone=lambda: True)
     eventually(lambda: caught_up(learner).problem == "cannot fetch the network: no internet", "the failure")

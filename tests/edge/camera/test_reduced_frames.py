@@ -13,11 +13,9 @@ from support.inputs.photographs import park
 
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.edge.camera.changes import is_blank
-from bitfleet.edge.camera.full_size import FULL_SIZE, at_full_size
-from bitfleet.edge.camera.sampling import QUALITY
+from bitfleet.edge.camera.frames import FULL_SIZE, at_full_size, decode
 from bitfleet.edge.camera.sources import feed
-from bitfleet.edge.camera.sources.frames import decode
-from bitfleet.edge.camera.watching import Watcher, _network_input, cut
+from bitfleet.edge.camera.watching import QUALITY, Watcher, _network_input, cut
 from bitfleet.edge.settings.camera import ALL, WHOLE, Box, Region
 from bitfleet.protocol.model.architecture import InputShape
 

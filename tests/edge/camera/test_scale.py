@@ -8,10 +8,9 @@ from PIL import Image
 from source_support import be_impatient
 from support.servers.mqtt_client import eventually
 
+from bitfleet.edge.camera.frames import IS_OLD, Scale
 from bitfleet.edge.camera.sources.choose import source_of
 from bitfleet.edge.camera.sources.feed import Feed
-from bitfleet.edge.camera.sources.frames import IS_OLD
-from bitfleet.edge.camera.sources.scale import Scale
 from bitfleet.edge.settings.camera import CameraConfig
 
 ON = 4000

@@ -10,8 +10,7 @@ from support.commands.edge_command import edge
 from support.commands.flash_command import AGGREGATOR, flash
 
 from bitfleet.edge.camera.choices import Choices
-from bitfleet.edge.camera.page.address import address_of, is_own
-from bitfleet.edge.camera.page.keys import Keys, digest_of
+from bitfleet.edge.camera.page.access import Keys, address_of, digest_of, is_own
 from bitfleet.edge.commands.starting import settings_of
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.settings.checks import ConfigError

@@ -30,11 +30,10 @@ from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from bitfleet.edge.camera import http_client
-from bitfleet.edge.camera.reasons import CameraError
-from bitfleet.edge.camera.sources import choose, feed, folder, frames, pi, program, snapshot, stream, usb
-from bitfleet.edge.camera.sources.frames import DamagedFrame, Frames, decode
-from bitfleet.edge.camera.sources.jpeg import Splitter
+from bitfleet.edge.camera import frames, http_client
+from bitfleet.edge.camera.connections import CameraError
+from bitfleet.edge.camera.frames import DamagedFrame, Frames, Splitter, decode
+from bitfleet.edge.camera.sources import choose, feed, folder, program, snapshot, stream, usb
 from bitfleet.edge.settings.camera import CameraConfig
 
 RPICAM = f"""#!{sys.executable}
@@ -282,16 +281,16 @@ def test_a_usb_cameras_damaged_frames_are_skipped(tmp_path: Path, capfdbinary: p
 )
 def test_a_pi_camera_reads_its_whole_sensor(modes: str, asked: str, height: int) -> None:
     listing = re.sub(r"(\(.*?/\S+)", r"[30.00 fps - \1 crop]\n", modes)
-    command, frame_format = pi.command(listing, "auto")
+    command, frame_format = program.pi_command(listing, "auto")
     assert f"--mode {asked} --width 640 --height {height} " in " ".join(command)
     assert str(frame_format) == f"640x{height}:yuv420p"
-    assert "--verbose=0 --width 640 --height 480 " in " ".join(pi.command(listing, "middle")[0])
+    assert "--verbose=0 --width 640 --height 480 " in " ".join(program.pi_command(listing, "middle")[0])
 
 
 def test_regions_and_labels_keep_the_view_that_they_were_made_in(tmp_path: Path) -> None:
     def view(name: str, **settings: object) -> str:
         (tmp_path / name).mkdir(exist_ok=True)
-        return pi.with_view(CameraConfig.parse(settings), tmp_path / name, tmp_path / name / "pictures").view
+        return program.with_view(CameraConfig.parse(settings), tmp_path / name, tmp_path / name / "pictures").view
 
     box = [0, 0, 0.5, 0.5]
     assert [view("new"), view("new", region=box)] == ["whole", "whole"]

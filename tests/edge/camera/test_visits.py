@@ -13,9 +13,7 @@ from support.servers.mqtt_client import eventually
 from bitfleet.edge.camera import editing, view, visits
 from bitfleet.edge.camera.camera import Camera
 from bitfleet.edge.camera.choices import Choices
-from bitfleet.edge.camera.outputs.states import Subject, advanced
-from bitfleet.edge.camera.smoothing import Answer
-from bitfleet.edge.camera.visits import DAY_S, Visits
+from bitfleet.edge.camera.visits import DAY_S, Answer, Subject, Visits, advanced
 from bitfleet.edge.settings.camera import ALL, CameraConfig
 
 NOW = 1.8e9
@@ -45,7 +43,7 @@ def test_the_history_survives_a_restart_and_damage(tmp_path: Path) -> None:
 
 
 def test_the_history_keeps_to_its_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    history = Visits(tmp_path, 2, int(3500 / visits.SHARE), bool)
+    history = Visits(tmp_path, 2, int(3500 / visits.HISTORY_SHARE), bool)
     for number in range(5):
         add(history, str(number), NOW + number)
     assert seen(history) == [*"234"]

@@ -11,14 +11,12 @@ from cameras.scenes import Scenes
 from PIL import Image, ImageDraw
 from support.inputs.photographs import park, photographs
 
-from bitfleet.edge.camera.changes import Changes, is_blank
+from bitfleet.edge.camera.changes import Changes, Zoom, is_blank
+from bitfleet.edge.camera.frames import IS_OLD
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
-from bitfleet.edge.camera.sampling import RETRY_S
-from bitfleet.edge.camera.smoothing import Smoother
-from bitfleet.edge.camera.sources.frames import IS_OLD
-from bitfleet.edge.camera.watching import Watcher
-from bitfleet.edge.camera.zoom import Zoom
+from bitfleet.edge.camera.visits import Smoother
+from bitfleet.edge.camera.watching import RETRY_S, Watcher
 from bitfleet.edge.settings.camera import WHOLE, Region
 from bitfleet.protocol.wire.spending import Use
 

@@ -9,7 +9,7 @@ import pytest
 from support.inputs.colours import BLUE, GREEN, GREY, RED, UNSURE, contents, paint
 
 from bitfleet.datasets.source_layout import RECORD_FILE
-from bitfleet.edge.inference.sorted_layout import station_folders
+from bitfleet.edge.inference.sort_record import station_folders
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.classifier.metadata import LearnedFrom
 

@@ -12,7 +12,7 @@ from typer.testing import CliRunner, Result
 
 import bitfleet
 from bitfleet.commands.pick import pick
-from bitfleet.edge.camera.picking import worth_labelling
+from bitfleet.edge.camera.similarity import worth_labelling
 from bitfleet.simulation.local.photo_fleet import link
 
 KINDS = ("flower", "pagoda", "person")

@@ -14,7 +14,7 @@ from typing import Any, Final
 from zipfile import ZipFile
 
 from bitfleet.aggregator.members.cards import Order, Pictures, ReleaseKey
-from bitfleet.edge.camera.page.keys import digest_of, new_key
+from bitfleet.edge.camera.page.access import digest_of, new_key
 from bitfleet.edge.system.first_boot import NAME, BootFile
 from bitfleet.errors import as_error
 from bitfleet.protocol.wire.signing import SigningKey

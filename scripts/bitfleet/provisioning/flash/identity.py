@@ -19,7 +19,7 @@ from bitfleet.aggregator.commands.invitation import url_for_devices
 from bitfleet.aggregator.storage.state_dir import RELEASE_KEY_FILE, likely_state_dir, read_endpoint
 from bitfleet.aggregator.transport.beacon import interfaces
 from bitfleet.common.urls import is_loopback
-from bitfleet.edge.camera.page.address import address_of
+from bitfleet.edge.camera.page.access import address_of
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.provisioning.flash import FlashError
 

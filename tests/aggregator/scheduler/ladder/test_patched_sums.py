@@ -13,8 +13,8 @@ from support.fleets.solved_fleet import INPUTS, SOLVED, joined, ready
 
 from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.storage.tables import DeviceSums, Model
-from bitfleet.edge.inference.classifier import sent_sums
-from bitfleet.edge.inference.classifier.sent_sums import encode_upload
+from bitfleet.edge.inference.classifier import sums
+from bitfleet.edge.inference.classifier.sums import encode_upload
 from bitfleet.protocol.classifier import feature_sums, flips, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FOLDS, header_of
 from bitfleet.protocol.classifier.sums_patch import SumsUpload, is_patch
@@ -90,8 +90,8 @@ class Sender:
 
 @pytest.fixture
 def sender(open_fleet, tmp_path, monkeypatch) -> Sender:
-    monkeypatch.setattr(sent_sums, "PRODUCTS_PER_BYTE", 1)  # with so few features, headers make up most of a patch
-    monkeypatch.setattr(sent_sums, "MOST_FILES", 4)
+    monkeypatch.setattr(sums, "PRODUCTS_PER_BYTE", 1)  # with so few features, headers make up most of a patch
+    monkeypatch.setattr(sums, "MOST_FILES", 4)
     made = Sender(ready(open_fleet(replace(SOLVED, training_share=0.0))), tmp_path / "work")
     assert made.send() == "whole"
     return made

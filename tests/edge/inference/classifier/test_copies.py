@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from bitfleet.datasets.groups import Groups
-from bitfleet.edge.inference.classifier.copies import checked_for_copies
 from bitfleet.edge.inference.classifier.feature_cache import Features
+from bitfleet.edge.inference.classifier.picture_checks import checked_for_copies
 
 pytestmark = pytest.mark.quick
 INPUTS = 128

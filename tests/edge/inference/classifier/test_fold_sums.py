@@ -6,9 +6,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bitfleet.edge.inference.classifier import fold_sums
+from bitfleet.edge.inference.classifier import sums
 from bitfleet.edge.inference.classifier.feature_cache import Features, sums_of
-from bitfleet.edge.inference.classifier.fold_sums import total_sums
+from bitfleet.edge.inference.classifier.sums import total_sums
 from bitfleet.protocol.classifier.feature_sums import FOLDS, encode
 
 COUNT = 3000
@@ -30,8 +30,8 @@ def assert_exact(features: Features) -> None:
 def test_new_pictures_alone_are_summed_and_nothing_is_written(features: Features, monkeypatch) -> None:
     assert_exact(features.take(np.arange(COUNT - 5)))
     summed = []
-    monkeypatch.setattr(fold_sums, "sums_of", lambda some: summed.append(len(some)) or sums_of(some))
-    monkeypatch.delattr(fold_sums, "write_arrays")
+    monkeypatch.setattr(sums, "sums_of", lambda some: summed.append(len(some)) or sums_of(some))
+    monkeypatch.delattr(sums, "write_arrays")
     assert_exact(features)
     assert sum(summed) == 5
 

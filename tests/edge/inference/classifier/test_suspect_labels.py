@@ -3,7 +3,7 @@
 import numpy as np
 
 from bitfleet.edge.inference.classifier.feature_cache import Features
-from bitfleet.edge.inference.classifier.suspect_labels import find_suspects, left_out_scores
+from bitfleet.edge.inference.classifier.picture_checks import find_suspects, left_out_scores
 from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.accuracy import are_too_few
 

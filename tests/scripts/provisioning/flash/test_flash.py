@@ -15,7 +15,7 @@ from support.inputs.cards import PI_OS, card, listing, package
 from bitfleet import edge
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.storage.tables import Token
-from bitfleet.edge.camera.reasons import CameraError
+from bitfleet.edge.camera.connections import CameraError
 from bitfleet.edge.camera.sources import stream
 from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.system.first_boot import BootFile, take_over

@@ -12,9 +12,9 @@ from contextlib import suppress
 from tempfile import NamedTemporaryFile
 from typing import Final
 
+from bitfleet.edge.camera.connections import CameraError, LoginRejected
 from bitfleet.edge.camera.http_client import post
-from bitfleet.edge.camera.outputs.states import State, Subject
-from bitfleet.edge.camera.reasons import CameraError, LoginRejected
+from bitfleet.edge.camera.visits import State, Subject
 from bitfleet.edge.settings.camera import Rule, program_name
 from bitfleet.protocol.classifier.class_names import quoted, simplified
 from bitfleet.protocol.classifier.confidence import UNKNOWN

@@ -1,19 +1,103 @@
-"""What all sources have in common."""
+"""A camera's frames: what all sources have in common, and how their pictures are decoded."""
 
+import logging
+import re
 import time
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from dataclasses import dataclass
 from io import BytesIO
+from pathlib import Path
 from typing import Final, Protocol
 
 from PIL import Image, ImageOps, UnidentifiedImageError
 from PIL.JpegImagePlugin import JpegImageFile
 
-from bitfleet.datasets.brightness import is_deep
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets.brightness import is_deep, levels_for, to_eight_bits
 from bitfleet.datasets.fast_fit import shrink
 from bitfleet.datasets.fit import Size, pop_orientation, turned_size
-from bitfleet.datasets.jpeg import draft, load_pixels
-from bitfleet.edge.camera.sources.jpeg import open_ended
+from bitfleet.datasets.jpeg import draft, is_arithmetic, load_pixels
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.architecture import Levels, covering_levels
+
+# --- Jpeg ---
+# Finds JPEG pictures by their markers (ITU-T T.81, annex B), whatever surrounds them.
+#
+# Cameras get the boundaries, lengths and content types of Motion JPEG wrong in every way, so none of those is read.
+
+START: Final = b"\xff\xd8\xff"
+_START_OF_IMAGE = 0xD8
+_END_OF_IMAGE = 0xD9
+_START_OF_SCAN = 0xDA
+_MARKER: Final = re.compile(rb"\xff[\xc0-\xcf\xd8-\xfe]")
+"""Any marker that cannot occur within a scan."""
+_LOOK_AHEAD: Final = bytes(8)
+"""libjpeg reads this far beyond the bits that it needs."""
+
+
+class Splitter:
+    """Cuts a stream of bytes into pictures. A picture that lacks its end is complete when the next one starts.
+
+    Attributes:
+        pending: the bytes of the unfinished picture.
+        scans: how many scans the last picture had.
+    """
+
+    def __init__(self) -> None:
+        self.pending = bytearray()
+        self.scans = 0
+        self._at = 0
+
+    def add(self, piece: bytes) -> list[bytes]:
+        """Return the pictures that this piece completes."""
+        self.pending += piece
+        found = []
+        while picture := self.next():
+            found.append(picture)
+        return found
+
+    def next(self) -> bytes:
+        """Take the first complete picture out of `pending`. Returns nothing if there is none."""
+        data = self.pending
+        if not self._at:
+            start = data.find(START)
+            del data[: start if start >= 0 else -2]
+            if start < 0:
+                return b""
+            self._at = 2
+            self.scans = 0
+        while marker := _MARKER.search(data, self._at):
+            self._at = marker.start()
+            kind = marker[0][1]
+            if kind in {_START_OF_IMAGE, _END_OF_IMAGE}:
+                end = self._at + 2 * (kind == _END_OF_IMAGE)
+                self._at = 0
+                picture = bytes(data[:end])
+                del data[:end]
+                return picture
+            if len(data) < self._at + 4:
+                return b""
+            self._at += 2 + int.from_bytes(data[self._at + 2 : self._at + 4])  # a segment may hold a thumbnail
+            self.scans += kind == _START_OF_SCAN
+        self._at = max(self._at, len(data) - 1)
+        return b""
+
+
+def open_ended(data: bytes) -> bytes:
+    """Remove the end marker from a Huffman-coded JPEG with one scan, and return any other file as it is.
+
+    At an early end marker, libjpeg silently fills the rest of the picture with grey. Without one, it fails.
+    """
+    if not data.startswith(START) or is_arithmetic(data):
+        return data
+    splitter = Splitter()
+    splitter.pending += data
+    picture = splitter.next() or data
+    return picture.removesuffix(b"\xff\xd9") + _LOOK_AHEAD if splitter.scans == 1 else data
+
+
+# --- Sources ---
 
 STALL_S: Final = 5.0
 """How long a fast source may be silent before it is closed and opened again."""
@@ -138,3 +222,54 @@ def _reduced_jpeg(picture: Image.Image, data: bytes, least_size: Size) -> Image.
 def _require_few_pixels(picture: Image.Image) -> None:
     if picture.width * picture.height > MAX_PIXELS:
         raise DamagedFrame(f"{picture.width}×{picture.height} pixels, expected at most {MAX_PIXELS:,}")
+
+
+# --- Reduced frames ---
+
+FULL_SIZE: Final = "full_size"
+"""In the `info` of a picture that may be reduced: a function that returns it at its full size, or None if it cannot."""
+
+
+def at_full_size(picture: Image.Image) -> Image.Image:
+    """Return a feed's picture with all its detail, and any other picture as it is."""
+    decode = picture.info.get(FULL_SIZE)
+    full: Image.Image | None = decode() if decode else None
+    return picture if full is None else full
+
+
+# --- Frames with more than eight bits ---
+
+log = logging.getLogger(__name__)
+
+
+class Scale:
+    """The levels that hold all frames so far. They are remembered in the file `memory`."""
+
+    def __init__(self, memory: Path | None = None) -> None:
+        self._memory = memory
+        self._levels: Levels | None = None
+        if memory is not None:
+            with suppress(OSError, UnicodeError, Malformed):
+                self._levels = Levels.parse(memory.read_text(encoding="ascii"))
+
+    def to_rgb(self, frame: Image.Image) -> Image.Image:
+        if not is_deep(frame):
+            return frame
+        levels = covering_levels([self._levels, levels_for(frame)])
+        if levels != self._levels:
+            self._widen(levels)
+        rgb = to_eight_bits(frame, levels).convert("RGB")
+        rgb.info = frame.info
+        return rgb
+
+    def _widen(self, levels: Levels | None) -> None:
+        if self._levels is not None:
+            log.warning(
+                "the camera's scale of brightness has grown from %s to %s, so earlier pictures look too bright",
+                self._levels,
+                levels,
+            )
+        self._levels = levels
+        if self._memory is not None:
+            with suppress(OSError):  # the camera goes on answering with a full disk
+                write_atomic(self._memory, str(levels).encode())

@@ -1,29 +1,127 @@
-"""A connection to the owner's MQTT broker, which publishes answers and visits for Home Assistant.
-
-States are repeated and expire instead of being retained. After a power cut, a broker would otherwise report a visitor
-who left long ago. Pictures are not retained either, so the broker stores none.
-
-A broker drops forbidden messages silently, so the camera waits for its own to come back. One of them is a heartbeat,
-which also reveals another camera with the same name.
-"""
+"""Publishes answers and visits to the owner's MQTT broker, as entities of Home Assistant."""
 
 import json
+import re
 import secrets
 import sys
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import sha256
 from math import inf
+from pathlib import Path
 from typing import Any, Final
 
 from paho.mqtt.client import MQTTMessage
 
-from bitfleet.edge.camera.mqtt_client import client_for
-from bitfleet.edge.camera.outputs.discovery import Entities, Topics, entities_of, seen_message, visit_message
-from bitfleet.edge.camera.outputs.states import State
-from bitfleet.edge.camera.reasons import reason_for
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.camera.connections import client_for, reason_for
+from bitfleet.edge.camera.visits import State, Subject
 from bitfleet.edge.connection.mqtt import Address
-from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.protocol.classifier.class_names import quoted, simplified
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+
+# --- Discovery ---
+# The camera's topics, and its entities as Home Assistant's discovery describes them.
+#
+# See https://www.home-assistant.io/integrations/mqtt/#mqtt-discovery. Topics follow a region's name. Unique IDs follow
+# its first name, so that entities keep their IDs.
+
+EXPIRY_S: Final = 45
+_TAKEN: Final = {"None": "none", "unavailable": "unavailable (class)"}
+"""Home Assistant takes these states for a missing value."""
+
+Entities = dict[str, dict[str, Any]]
+
+
+def identifier(name: str) -> str:
+    """Return a form of any name that is safe in topics and templates, and differs for different names."""
+    name = simplified(name)
+    plain = re.sub(r"[^a-z0-9]+", "_", name).strip("_")
+    return plain if plain == name.replace(" ", "_") else f"{plain}_{sha256(name.encode()).hexdigest()[:6]}"
+
+
+@dataclass(frozen=True, slots=True)
+class Topics:
+    """The topics of one device."""
+
+    prefix: str
+    device: str
+
+    @property
+    def name(self) -> str:
+        return f"bitfleet-camera-{self.device}"
+
+    @property
+    def config(self) -> str:
+        return f"{self.prefix}/device/{self.name}/config"
+
+    @property
+    def status(self) -> str:
+        """Home Assistant announces its start here."""
+        return f"{self.prefix}/status"
+
+    def own(self, kind: str, region: str = "") -> str:
+        return f"bitfleet-camera/{self.device}/{kind}/{identifier(region)}".removesuffix("/")
+
+
+def seen_message(state: State) -> dict[str, Any]:
+    assert state.seen is not None
+    key = identifier(state.subject.names.original(state.seen))
+    return state.as_json() | {"id": key, "state": _TAKEN.get(state.seen, state.seen)}
+
+
+def visit_message(state: State) -> dict[str, Any]:
+    return {"event_type": seen_message(state)["state"]} | state.as_json()
+
+
+def entities_of(topics: Topics, subjects: Iterable[Subject], *, has_pictures: bool, sleep_s: float = 0.0) -> Entities:
+    """Describe the regions whose questions have classes. The answers of a camera that sleeps outlast one lost wake."""
+    found = {}
+    for subject in subjects:
+        for kind, entity in _entities(topics, subject, EXPIRY_S + round(2 * sleep_s)).items():
+            key = f"{identifier(subject.region_id)}-{kind}"
+            name = f"{subject.region} {entity['name']}".strip()
+            if subject.classes and (has_pictures or kind != "picture"):
+                found[key] = entity | {"name": name, "unique_id": f"{topics.name}-{key}"}
+    return found
+
+
+def _entities(topics: Topics, subject: Subject, expiry_s: int) -> Entities:
+    seen = {"state_topic": topics.own("seen", subject.region), "expire_after": expiry_s}
+    types = list(dict.fromkeys(_TAKEN.get(name, name) for name in (*subject.classes, UNKNOWN)))
+    found: Entities = {
+        "seen": {"platform": "sensor", "name": "seen", "value_template": "{{ value_json.state }}", **seen},
+        "visit": {
+            "platform": "event",
+            "name": "visit",
+            "state_topic": topics.own("visit", subject.region),
+            "event_types": types,
+        },
+        "picture": {
+            "platform": "image",
+            "name": "picture",
+            "image_topic": topics.own("picture", subject.region),
+            "content_type": "image/jpeg",
+        },
+    }
+    for name in subject.classes:
+        key = identifier(subject.names.original(name))
+        template = f"{{{{ 'ON' if value_json.id == '{key}' else 'OFF' }}}}"
+        found[f"is-{key}"] = {"platform": "binary_sensor", "name": name, "value_template": template, **seen}
+    return found
+
+
+# --- Home assistant ---
+# A connection to the owner's MQTT broker, which publishes answers and visits for Home Assistant.
+#
+# States are repeated and expire instead of being retained. After a power cut, a broker would otherwise report a visitor
+# who left long ago. Pictures are not retained either, so the broker stores none.
+#
+# A broker drops forbidden messages silently, so the camera waits for its own to come back. One of them is a heartbeat,
+# which also reveals another camera with the same name.
 
 KEEP_ALIVE_S: Final = 20
 REPEAT_S: Final = 10.0
@@ -242,3 +340,80 @@ class HomeAssistant:
             self._identifiers = [each for each in self._identifiers if each in found["device"]["identifiers"]]
             self._identifiers = self._identifiers or [self.topics.name]
             self._sent = {}
+
+
+# --- Brokers ---
+# Follows the setting `mqtt`, and removes the entities from a broker that the camera no longer uses.
+#
+# The broker that has them is stored, since the setting may change while the camera is stopped.
+
+ANNOUNCED_FILE: Final = "announced.json"
+GIVE_UP_S: Final = 600.0
+"""How long a former broker is tried. It may be gone for good."""
+
+Place = tuple[str, Topics]
+
+
+def announced(folder: Path) -> Place | None:
+    """Return the URL and topics at which Home Assistant has the camera's entities."""
+    with suppress(OSError, ValueError, TypeError):
+        url, prefix, device = map(str, json.loads((folder / ANNOUNCED_FILE).read_bytes()))
+        Address.parse(url)
+        return url, Topics(prefix, device)
+    return None
+
+
+class Brokers:
+    """`current` is None without a broker."""
+
+    def __init__(self, folder: Path, device: str, fleet: str, sleep_s: float = 0.0) -> None:
+        self._sleep_s = sleep_s
+        self._file = folder / ANNOUNCED_FILE
+        self._device = device
+        self._fleet = fleet
+        self._place = announced(folder)
+        self.current: HomeAssistant | None = None
+        self._former: HomeAssistant | None = None
+        self._give_up_at_s = 0.0
+        self._sender = new_sender()
+
+    def publish(self, config: CameraConfig, states: Collection[State], now_s: float) -> None:
+        topics = Topics(config.discovery_prefix, self._device)
+        if config.mqtt != (self.current.url if self.current else ""):
+            if self.current is not None:
+                self.current.close()
+            self.current = None
+            if config.mqtt:
+                self.current = HomeAssistant(config.mqtt, topics, self._fleet, self._sender, self._sleep_s)
+        self._withdraw((config.mqtt, topics), now_s)
+        if self.current is not None:
+            self.current.publish(states, now_s, has_pictures=config.mqtt_pictures)
+            if self._former is None and self._place != (config.mqtt, topics) and self.current.has_entities:
+                self._store((config.mqtt, topics))
+
+    def _withdraw(self, wanted: Place, now_s: float) -> None:
+        is_former = self._place is not None and _without_login(self._place) != _without_login(wanted)
+        if self._place is not None and is_former and self._former is None:
+            self._former = HomeAssistant(*self._place, "", self._sender)
+            self._give_up_at_s = now_s + GIVE_UP_S
+        if self._former is not None and (not is_former or self._former.withdraw() or now_s > self._give_up_at_s):
+            self._former.close(for_good=is_former)
+            self._former = None
+            self._store(None if is_former else self._place)
+
+    def _store(self, place: Place | None) -> None:
+        self._place = place
+        with suppress(OSError):
+            if place is None:
+                self._file.unlink()
+            else:
+                write_atomic(self._file, json.dumps([place[0], place[1].prefix, place[1].device]).encode())
+
+    def close(self) -> None:
+        for each in filter(None, (self.current, self._former)):
+            each.close()
+
+
+def _without_login(place: Place) -> object:
+    url, topics = place
+    return url and (Address.parse(url).host, Address.parse(url).port, topics)

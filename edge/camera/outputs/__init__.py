@@ -1,1 +1,0 @@
-"""Where answers go: Home Assistant, web hooks and commands."""
