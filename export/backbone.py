@@ -31,7 +31,7 @@ from bitfleet.export.check import (
 )
 from bitfleet.export.errors import CheckFailed
 from bitfleet.export.graph import After, Bias, FoldedInteger, Graph, fold_integer, integer_numbers, quantize_weights
-from bitfleet.export.passes import integer_model
+from bitfleet.export.passes.integer_arithmetic import integer_model
 from bitfleet.export.pictures import resized
 from bitfleet.export.reference import IntegerNetwork
 from bitfleet.export.writer import LOGITS, parse, serialize

@@ -21,7 +21,7 @@ from bitfleet import export, protocol
 from bitfleet.common.installation import installed_version
 from bitfleet.common.progress import Progress, ignore
 from bitfleet.export.arithmetic import UInt8
-from bitfleet.export.cache_folder import DIGEST_BYTES, MAX_ENTRY_BYTES, read_entry, source_digest, write_entry  # noqa: F401 (their old place)
+from bitfleet.export.cache_folder import read_entry, source_digest, write_entry
 from bitfleet.export.check import Export, Report, export_model
 from bitfleet.export.errors import ExportError
 from bitfleet.export.workers import run_all

@@ -13,22 +13,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from bitfleet.common.files.outputs import Notify, ignore_note, make_output_folder, write_outputs
-from bitfleet.common.installation import installed_version
 from bitfleet.export.card import card
-from bitfleet.export.check import MAX_CLASSES_TOLD, Export, export_model
+from bitfleet.export.check import Export
 from bitfleet.export.describe import CLASS_NAMES
 from bitfleet.export.errors import BundleError
 from bitfleet.protocol.errors import RemoteProtocolError
-
-__all__ = [
-    "MAX_CLASSES_TOLD",
-    "Bundle",
-    "Export",
-    "export_model",
-    "installed_version",
-    "read_bundle",
-    "write_bundle",
-]
 
 MODEL_FILE: Final = "model.onnx"
 MANIFEST_FILE: Final = "manifest.json"

@@ -20,8 +20,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from bitfleet.export import arithmetic, blas
 from bitfleet.export.arithmetic import UInt8, dequantize, multiplier, pool_multiplier, requantize, store
-from bitfleet.export.graph import FoldedFloat, FoldedInteger, Graph, GroupNorm, Prelu
-from bitfleet.export.passes import float_numbers, integer_numbers
+from bitfleet.export.graph import FoldedFloat, FoldedInteger, Graph, GroupNorm, Prelu, float_numbers, integer_numbers
 from bitfleet.export.passes.pieces import EXACT_IN_FLOAT32, largest_sum
 from bitfleet.export.positions import resize_positions
 from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer, Tensors
@@ -113,7 +112,7 @@ def _windows(layer: Layer, padded: Values) -> Values:
 # Shapes: T tokens, C channels, H heads, D channels of a head.
 
 
-def transformer_features(row: Transformer, weight: Float32, picture_CHW: UInt8) -> Float32:
+def _transformer_features(row: Transformer, weight: Float32, picture_CHW: UInt8) -> Float32:
     """Return one picture's features, before their ReLU."""
     parameters = row.split_weight(weight)
 
@@ -333,7 +332,7 @@ class IntegerNetwork(Network):
     def _transformer(self, layer: Transformer, x: Values) -> Values:
         """This is the one layer that a file only approximates."""
         coding = self.graph.codings[layer.name]
-        features = [transformer_features(layer, self.graph.frozen[layer.name], picture_CHW) for picture_CHW in x]
+        features = [_transformer_features(layer, self.graph.frozen[layer.name], picture_CHW) for picture_CHW in x]
         return store(np.stack(features) / coding.step, coding)
 
     def _linear(self, layer: Layer, x: Values) -> Values:

@@ -24,7 +24,7 @@ from bitfleet.datasets.class_folders import (
 )
 from bitfleet.datasets.dataset import Labels
 from bitfleet.datasets.fit import Colours
-from bitfleet.datasets.source import _ANY_SHAPE, LabelledPictures, StoredFiles, _classes_line, _state_of
+from bitfleet.datasets.source import ANY_SHAPE, LabelledPictures, StoredFiles, describe_classes, source_state
 from bitfleet.datasets.stamps import STAMP_BYTES, stamps_of
 from bitfleet.edge.storage.journal import Record
 from bitfleet.protocol.classifier.class_names import same_names
@@ -84,7 +84,7 @@ class Listing:
             self.unreadable.pop(str(picture), None)
             if exists:
                 present.append(picture)
-        reasons = StoredFiles(present).unreadable(within_s, _ANY_SHAPE, Colours(), ignore)
+        reasons = StoredFiles(present).unreadable(within_s, ANY_SHAPE, Colours(), ignore)
         self.unreadable |= {str(present[number]): reason for number, reason in reasons.items()}
         touched = (self._folders[place] for place in {str(picture.parent) for picture in changed})
         return self.samples > 0 and all(_has_picture(folder) for folder in touched)
@@ -96,7 +96,7 @@ class Listing:
     def state(self) -> bytes:
         """Return what `LabelledPictures.state` would."""
         stamps = b"".join(folder.stamps for folder in self._folders.values())
-        return _state_of(self._class_names, stamps, self._labels(), are_files=True)
+        return source_state(self._class_names, stamps, self._labels(), are_files=True)
 
     def files(self) -> Iterator[tuple[str, int]]:
         """Yield each picture's path and class."""
@@ -105,7 +105,7 @@ class Listing:
 
     def overview(self) -> tuple[str, ...]:
         """Return what `LabelledPictures.overview` would, and the doubts."""
-        return _classes_line(self._class_names, self._labels()), *self._remarks
+        return describe_classes(self._class_names, self._labels()), *self._remarks
 
     def _labels(self) -> Labels:
         folders = self._folders.values()

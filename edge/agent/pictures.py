@@ -201,7 +201,7 @@ class OwnPictures:
         state = b""
         began_s = time.monotonic()
         folder = _identity(config.data)
-        from bitfleet.datasets.source import StoredFiles, _ScannedFiles  # noqa: PLC0415
+        from bitfleet.datasets.source import ScannedFiles, StoredFiles  # noqa: PLC0415
         from bitfleet.datasets.source_levels import files_of  # noqa: PLC0415
         from bitfleet.edge.agent.listing import (  # noqa: PLC0415
             Listing,
@@ -214,7 +214,7 @@ class OwnPictures:
             self._check_shares(config.data)
             source = open_source(config.data, known=known_classes(record))
             if isinstance(source.pictures, StoredFiles):
-                source = replace(source, pictures=_ScannedFiles(source.pictures.paths, self._passed_N))
+                source = replace(source, pictures=ScannedFiles(source.pictures.paths, self._passed_N))
             state = source.state(classes)
             took_s = time.monotonic() - began_s
             if self._last is not None and state == self._last.state:
@@ -226,7 +226,7 @@ class OwnPictures:
                 found = Scan(state, len(pictures), tuple(source.class_names), "", pictures.skipped, took_s)
                 found = replace(found, overview=(*source.overview(), *source.doubts))
                 found = replace(found, levels=self._levels_of(files_of(source), state))
-                if isinstance(source.pictures, _ScannedFiles):
+                if isinstance(source.pictures, ScannedFiles):
                     self._passed_N = np.delete(source.pictures.keys_N, list(source.pictures.failed))
                     if source.follows_folders and source.source == config.data:
                         failed = source.pictures.failed

@@ -14,7 +14,7 @@ from typing import Final
 
 import psutil
 
-from bitfleet.common.entry import _installer
+from bitfleet.common.entry import install_command
 from bitfleet.common.installation import is_container_image
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.common.number_formats import plural
@@ -81,7 +81,7 @@ def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
         return "cards, the Debian package and containers cannot use PyTorch: remove the setting"
     if for_cuda and _is_jetpack_6():
         return "JetPack 6 has no PyTorch with CUDA for the agent's Python: build it from source, or remove the setting"
-    install = f"sudo {JETSON_PREFIX}/bin/pip install" if sys.prefix == JETSON_PREFIX else _installer()
+    install = f"sudo {JETSON_PREFIX}/bin/pip install" if sys.prefix == JETSON_PREFIX else install_command()
     return f"restart the agent after running: {install} --upgrade {quote(requirement)}"
 
 

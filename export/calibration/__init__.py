@@ -8,7 +8,3 @@
 `walk` runs a network over all pictures, one layer at a time. `calibrate` does this once at full precision
 and once quantized. Below four bits, a fleet uses `refit` instead of steps 3 and 4.
 """
-
-from bitfleet.export.calibration.calibrate import calibrated, calibrated_weights, chosen
-
-__all__ = ["calibrated", "calibrated_weights", "chosen"]

@@ -45,7 +45,6 @@ from bitfleet.protocol.model.weights import coded_weight, latent_weight
 #
 # Shapes: S activations.
 
-Samples = npt.NDArray[Any]
 Range = tuple[int, int]
 """The smallest and largest code."""
 
@@ -71,9 +70,9 @@ class Activations:
 
     reach: float
     codes: Range
-    values_S: Samples
-    addends: Sequence[tuple[Samples, Range]]
-    weights_S: Samples
+    values_S: Values
+    addends: Sequence[tuple[Values, Range]]
+    weights_S: Values
 
     def error(self, step: float) -> float:
         """The mean squared error with a step."""
@@ -81,7 +80,7 @@ class Activations:
         return float(self.weights_S @ np.square(np.clip(total_S, *self.codes) * step - self.values_S))
 
 
-def activations(values: Samples, codes: Range, addends: Sequence[tuple[Samples, Range]] = ()) -> Activations:
+def activations(values: Values, codes: Range, addends: Sequence[tuple[Values, Range]] = ()) -> Activations:
     """Sample a layer's output of any shape, together with its addends if it is a sum."""
     rows = [(row.reshape(-1), own) for row, own in ((values, codes), *addends)]
     reach = max(float(MIN_STEP), *(_reach(row, own) for row, own in rows))
@@ -99,17 +98,17 @@ def shared_step(rows: Iterable[Activations]) -> np.float32:
     )
 
 
-def best_step(values: Samples, bits: int, *, signed: bool) -> np.float32:
+def best_step(values: Values, bits: int, *, signed: bool) -> np.float32:
     """The step of least error for activations of any shape."""
     return shared_step([activations(values, activation_range(bits, signed=signed))])
 
 
-def _reach(values: Samples, codes: Range) -> float:
+def _reach(values: Values, codes: Range) -> float:
     low, high = codes
     return max(float(values.max()) / high if high else 0.0, float(values.min()) / low if low else 0.0)
 
 
-def _sample(rows: Sequence[Samples]) -> tuple[Samples, Samples]:
+def _sample(rows: Sequence[Values]) -> tuple[Values, Values]:
     """Return the indices and weights of all large values and of a sample of the rest.
 
     The sample is drawn at random from a fixed seed, because evenly spaced values could all come from one column.

@@ -60,10 +60,10 @@ def rounded(weight_OX: Float32, step_O: Float32, products_XX: Values, bits: int)
     damped_XX = products_XX[np.ix_(order, order)]
     damped_XX[np.diag_indices(size)] += DAMPING * np.trace(products_XX) / size or 1.0
     factor_XX = np.linalg.cholesky(damped_XX).astype(np.float32)
-    return rounded_by_factor(weight_OX[:, order], step_O, factor_XX, bits)[:, np.argsort(order)]
+    return _rounded_by_factor(weight_OX[:, order], step_O, factor_XX, bits)[:, np.argsort(order)]
 
 
-def rounded_by_factor(weight_OX: Float32, step_O: Float32, factor_XX: Float32, bits: int) -> Float32:
+def _rounded_by_factor(weight_OX: Float32, step_O: Float32, factor_XX: Float32, bits: int) -> Float32:
     """Round weights from the last to the first, given L."""
     changes_OX = np.zeros_like(weight_OX)
     rounded_OX = np.empty_like(weight_OX)
@@ -113,7 +113,7 @@ def _products(layer: Layer, x: Values, inputs: int) -> Values:
 #     ‖p·X − y‖² + λ·‖p − w₀‖² = (p − w)·H·(p − w) + const          H = X·Xᵀ + λ·I          w·H = y·Xᵀ + λ·w₀
 #
 # 1. Solve for the real weights w (ridge regression).
-# 2. Round them with GPTQ (`rounded_by_factor`).
+# 2. Round them with GPTQ (`_rounded_by_factor`).
 # 3. Move single weights to other levels while that lowers the error, and fit the step (coordinate descent).
 #
 # H has up to 85 MB. `numpy.linalg` would make three copies of it in float64, so it is factored here in blocks.
@@ -153,7 +153,7 @@ def _rounded_solution(products_XX: Float32, goal_XO: Float32, bits: int) -> Floa
     factor_XX = cholesky(products_XX)
     real_OX = solved(factor_XX, goal_XO).T
     step_O = fitted_step(np.ascontiguousarray(real_OX), bits)
-    codes_OX = quantize_weight(rounded_by_factor(real_OX, step_O, factor_XX, bits), step_O, bits)
+    codes_OX = quantize_weight(_rounded_by_factor(real_OX, step_O, factor_XX, bits), step_O, bits)
     return np.ascontiguousarray(codes_OX.T, np.float32)
 
 

@@ -16,7 +16,7 @@ from bitfleet.export.errors import ExportError
 from bitfleet.export.foreign.found import Arrays, Checkpoint, shape_in_words
 from bitfleet.export.foreign.names import Places, find_networks, foreign_name, module_of, network_at, plain
 from bitfleet.export.foreign.preprocess import Border, Preprocessing
-from bitfleet.export.passes import float_numbers
+from bitfleet.export.graph import float_numbers
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.architecture import Architecture, Role, Shape, Tensors

@@ -14,7 +14,7 @@ from bitfleet.export.foreign.adopt import as_float32, usual_shape
 from bitfleet.export.foreign.found import Arrays, Checkpoint, shape_in_words
 from bitfleet.export.foreign.names import OF_NORM, find_mobilenet, find_networks, plain, preference_of
 from bitfleet.export.foreign.preprocess import Preprocessing
-from bitfleet.export.passes import float_numbers
+from bitfleet.export.graph import float_numbers
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.architecture import INPUT_STEP, Architecture, Role, Shape, Tensors
@@ -23,7 +23,7 @@ from bitfleet.protocol.model.initial import INITIAL_REACH
 from bitfleet.protocol.model.precision import FP32, Float32
 from bitfleet.protocol.networks import DEFAULT_NETWORK
 from bitfleet.protocol.networks.dinov2 import CHANNELS, DINOV2
-from bitfleet.protocol.networks.mobilenet import MOBILENET_V2, _with_layout
+from bitfleet.protocol.networks.mobilenet import MOBILENET_V2, layers_with_layout
 from bitfleet.protocol.networks.pretrained import PretrainedNetwork
 from bitfleet.protocol.networks.spec import MAX_WIDTH, MIN_WIDTH, Family
 
@@ -83,7 +83,7 @@ def _original_table(network: PretrainedNetwork, arrays: Arrays) -> Architecture:
     found = {name: arrays[f"{name}.weight"].shape[:1] for name in _channels(usual) if f"{name}.weight" in arrays}
     if found == _channels(usual) or network is not MOBILENET_V2:
         return usual
-    of_libraries = Family(network.family.name, partial(_with_layout, scaled=_as_libraries_round))
+    of_libraries = Family(network.family.name, partial(layers_with_layout, scaled=_as_libraries_round))
     tables = (of_libraries(width=width) for width in _widths())
     return next((table for table in tables if _channels(table) == found), usual)
 

@@ -25,7 +25,7 @@ from numpy.lib.npyio import NpzFile
 from bitfleet.export.errors import ExportError
 from bitfleet.export.foreign.found import Checkpoint, require_size, widened
 from bitfleet.export.foreign.onnx_file import read_onnx
-from bitfleet.export.foreign.torch_file import _DAMAGE, read_torch
+from bitfleet.export.foreign.torch_file import DAMAGE, read_torch
 
 MAX_HEADER_BYTES: Final = 8 << 20
 """The safetensors header of a ResNet18 has 15 kB."""
@@ -95,7 +95,7 @@ def _read_npz(path: Path) -> Checkpoint:
             require_size(sum(entry.file_size for entry in packed.infolist()))
         with path.open("rb") as stream, NpzFile(stream, allow_pickle=False) as archive:
             return Checkpoint({name: archive[name] for name in archive.files}, "numpy archive")
-    except (*_DAMAGE, zlib.error, AttributeError, MemoryError) as error:
+    except (*DAMAGE, zlib.error, AttributeError, MemoryError) as error:
         raise ExportError(f"not an .npz file of arrays: {error}") from error
 
 
@@ -128,7 +128,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         ExportError: it is damaged, too large, of an unknown kind, or holds more than arrays.
         OSError: it cannot be read.
     """
-    reader = _reader_by_content(path)
+    reader = reader_by_content(path)
     if reader is None:
         head = _head(path).lstrip().lower()
         if kind := next((kind for start, kind in _OTHER_FILES.items() if head.startswith(start)), None):
@@ -142,7 +142,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         raise ExportError(f"{path}: {error}") from error
 
 
-def _reader_by_content(path: Path) -> Callable[[Path], Checkpoint] | None:
+def reader_by_content(path: Path) -> Callable[[Path], Checkpoint] | None:
     """Raises OSError. Safetensors come first, since they begin with a length, which can look like anything."""
     head = _head(path)
     if head[8:9] == b"{" and int.from_bytes(head[:8], "little") <= MAX_HEADER_BYTES:
@@ -165,5 +165,5 @@ def _holds_only_arrays(path: Path) -> bool:
     try:
         with zipfile.ZipFile(path) as archive:
             return all(name.endswith(".npy") for name in archive.namelist())
-    except _DAMAGE:
+    except DAMAGE:
         return path.suffix.lower() == ".npz"

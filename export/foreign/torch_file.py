@@ -32,7 +32,7 @@ MAX_AXES: Final = 8
 MAX_NAME: Final = 500
 """The length limit of a name. The longest in a ResNet has 40 characters."""
 
-_DAMAGE: Final = (zipfile.BadZipFile, NotImplementedError, RuntimeError, OSError, EOFError, ValueError, struct.error)
+DAMAGE: Final = (zipfile.BadZipFile, NotImplementedError, RuntimeError, OSError, EOFError, ValueError, struct.error)
 """Errors that zipfile raises for damaged archives, such as bad offsets, unknown versions or undecodable names."""
 
 _COMMANDS: Final = frozenset(
@@ -109,7 +109,7 @@ def read_torch(path: Path) -> Checkpoint:
             root = _root(archive)
             views = _unpickled(archive, f"{root}data.pkl")
             return Checkpoint(_read_views(archive, root, views), "torch checkpoint")
-    except _DAMAGE as error:
+    except DAMAGE as error:
         raise ExportError(
             f"not a zip archive ({error}): the file is damaged, or older than PyTorch 1.6; if it is old, load and save"
             " it again"

@@ -13,8 +13,6 @@ from bitfleet.export.passes.integer_arithmetic import integer_model
 from bitfleet.protocol.model.architecture import Architecture, Tensors
 from bitfleet.protocol.model.precision import Precision
 
-__all__ = ["float_model", "float_numbers", "integer_model", "integer_numbers", "to_onnx"]
-
 
 def to_onnx(architecture: Architecture, precision: Precision, tensors: Tensors) -> bytes:
     """Build an ONNX file with packed weights and no metadata.

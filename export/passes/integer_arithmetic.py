@@ -46,7 +46,7 @@ from bitfleet.protocol.operators.mending import weight_zeros
 # because that range would otherwise depend on the other pictures of a batch.
 
 
-def write_transformer(writer: Writer, row: Transformer, weight: Float32, pictures: str) -> str:
+def _write_transformer(writer: Writer, row: Transformer, weight: Float32, pictures: str) -> str:
     """Append the backbone, and return the name of its float features, before their ReLU."""
     body = _ScanBody(writer, row, weight)
     picture = helper.make_tensor_value_info(f"{row.name}/picture", TensorProto.UINT8, row.in_shape)
@@ -194,7 +194,7 @@ class _Emitter:
                 self._linear(layer, inputs[0], output)
             case Kind.TRANSFORMER:
                 assert isinstance(layer, Transformer)
-                features = write_transformer(self.writer, layer, self.graph.frozen[layer.name], inputs[0])
+                features = _write_transformer(self.writer, layer, self.graph.frozen[layer.name], inputs[0])
                 self._store(layer, "QuantizeLinear", [features, *self._coding(layer.name)], output)
             case Kind.FEATURES:
                 self.writer.node(

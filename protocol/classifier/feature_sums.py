@@ -12,7 +12,7 @@ picture can be evaluated by a classifier that has not seen its label (`held_out`
 
 Layout: `BFFS`, version byte 1, little-endian uint32 header length, msgpack header with integer keys, and finally a
 zlib stream of int64 in byte planes, lowest first: the upper triangle of P, row by row, then Σ x of every row of
-`SumsHeader.rows`. These may follow, in order: the same sums without flipped copies, a probe (`turn_probe`), and the
+`SumsHeader.rows`. These may follow, in order: the same sums without flipped copies, a probe (`flips`), and the
 sums of model-labelled pictures (`model_labelled`).
 """
 
@@ -82,7 +82,7 @@ class SumsHeader:
         rows: sorted by class and fold.
         scale_tenths: ten times the `scale` of the sums.
         model_labelled_bytes: the size of the sums that follow these.
-        turned: how many pictures have turned copies in the sums (`turns`).
+        turned: how many pictures have turned copies in the sums (`flips`).
         unturned: how many the device has left for a later task to turn.
         digest: identifies their numbers, if a patch may start from them (`sums_patch`).
     """

@@ -116,7 +116,7 @@ ORIENTATIONS: Final = 4
 """Plain, and then each `Turn` in order. A turn that the input's shape rules out has sums of 0."""
 
 
-_VALIDATED: Final = (Turn.HORIZONTAL, Turn.VERTICAL, Turn.BOTH, Turn.ALL)
+VALIDATED_FLIPS: Final = (Turn.HORIZONTAL, Turn.VERTICAL, Turn.BOTH, Turn.ALL)
 """The sets of flips that a fleet may choose."""
 _MOST_GAIN: Final = 4.0
 """Far more than a picture's squared error."""
@@ -208,13 +208,13 @@ def probe_in(data: bytes) -> list[Cell]:
 
 
 def _mean_gains(cell: Cell) -> _MeanGains:
-    means = np.array([cell.gains.get(flips, 0.0) for flips in _VALIDATED]) / cell.pictures
+    means = np.array([cell.gains.get(flips, 0.0) for flips in VALIDATED_FLIPS]) / cell.pictures
     return _MeanGains(*(means.clip(-_MOST_GAIN, _MOST_GAIN) + _MOST_GAIN).tolist())
 
 
 def _with_gains(cell: Cell, means: _MeanGains) -> Cell:
     totals = ((mean - _MOST_GAIN) * cell.pictures for mean in astuple(means))
-    return replace(cell, gains=dict(zip(_VALIDATED, totals, strict=True)))
+    return replace(cell, gains=dict(zip(VALIDATED_FLIPS, totals, strict=True)))
 
 
 def _require_within(rows: Sequence[Row], sums: SumsHeader) -> None:

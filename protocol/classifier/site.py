@@ -267,13 +267,13 @@ class Source(StrEnum):
 
 
 def changed_outputs(fleet: HeldOut, layer_KJ: Float64, facts: Mapping[str, str]) -> tuple[Int64, Float32]:
-    """Return the outputs that a classifier of `site` replaces, and their weights: none if it is the fleet's own."""
+    """Return the outputs that an adapted classifier replaces, and their weights: none if it is the fleet's own."""
     is_changed_K = np.full(len(layer_KJ), not np.array_equal(layer_KJ, fleet.whole()))
     return fleet.labels_K[is_changed_K], for_stored_features(layer_KJ[is_changed_K], facts)
 
 
 def for_stored_features(layer_KJ: Float64, facts: Mapping[str, str]) -> Float32:
-    """Convert a classifier of `site` to one that gives the logits of a file with this metadata from its features."""
+    """Convert an adapted classifier to one that gives the logits of a file with this metadata from its features."""
     step, zero = parse_step_and_zero(facts)
     stored_KJ = layer_KJ * factor_of(facts)
     stored_KJ[:, :-1] *= step

@@ -22,7 +22,7 @@ _TYPICAL_FIXED_PIXELS: Final = 50
 """Reading a 720p JPEG file takes 4.5 ms at 224 pixels and 2.4 at 96, which is in proportion to the side plus this."""
 
 
-def typical_readings(known: FrameCost) -> tuple[FrameCost, ...]:
+def _typical_readings(known: FrameCost) -> tuple[FrameCost, ...]:
     """Estimate the other sides from one, for a device that has no files to time."""
     mj_per_pixel = known.energy_mj / (known.side + _TYPICAL_FIXED_PIXELS)
     return tuple(FrameCost(side, mj_per_pixel * (side + _TYPICAL_FIXED_PIXELS)) for side in (known.side, *USUAL_SIDES))
@@ -186,7 +186,7 @@ class BookedPrice:
         booked = FrameCost(self.side or side, rest_mj)
         if not readings:
             most_mj = _READING_PER_NETWORK * (self.mean_mj - rest_mj)
-            readings = typical_readings(replace(booked, energy_mj=min(rest_mj, most_mj)))
+            readings = _typical_readings(replace(booked, energy_mj=min(rest_mj, most_mj)))
         return carry_over(booked, readings, side)
 
     def applied(self, costs: Sequence[Cost]) -> tuple[tuple[Cost, ...], float]:

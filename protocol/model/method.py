@@ -20,8 +20,8 @@ layer and the classifier. It holds out two folds of pictures to evaluate the res
 (`protocol.classifier.feature_sums`). Aggregators of earlier releases ask for `+body` or `+last` (only the last stage)
 instead, with SGD and random crops.
 
-`+centres` trains only the centre of each filter (`protocol.model.method`). In an offer, a method without it
-trains all weights. In a job's settings the fleet then chooses, unless the method ends in `+all`.
+`+centres` trains only the centre of each filter. In an offer, a method without it trains all weights.
+In a job's settings the fleet then chooses, unless the method ends in `+all`.
 """
 
 from collections.abc import Mapping, Sequence

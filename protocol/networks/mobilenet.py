@@ -20,7 +20,7 @@ STAGES: Final = ((24, 2, 2), (32, 3, 2), (64, 4, 2), (96, 3, 1))
 EXPANSION: Final = 6
 
 
-def _with_layout(builder: Builder, options: Options, scaled: Callable[[int, float], int] = scaled) -> str:
+def layers_with_layout(builder: Builder, options: Options, scaled: Callable[[int, float], int] = scaled) -> str:
     width = options.width
     x = builder.conv("conv_stem", INPUT, scaled(STEM_CHANNELS, width), 3, 2, relu6=True, wide=True, pinned=True)
     x = _depthwise(builder, x, "blocks.0.0", 1)
@@ -48,7 +48,7 @@ def _depthwise(builder: Builder, x: str, block: str, stride: int) -> str:
     return builder.conv(f"{block}.conv_dw", x, channels, 3, stride, depthwise=True, relu6=True, wide=True, pinned=True)
 
 
-mobilenetv2_layout: Final = register(Family("mobilenetv2-layout", _with_layout))
+mobilenetv2_layout: Final = register(Family("mobilenetv2-layout", layers_with_layout))
 """MobileNetV2 up to its first activation at 1/32 of the picture's size, with features that suit a solved classifier.
 
 That activation tells what is in the picture, and the last block at 1/16 of the size tells where.

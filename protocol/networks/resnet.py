@@ -12,7 +12,7 @@ from typing import Final
 
 from bitfleet.protocol.model.architecture import INPUT
 from bitfleet.protocol.networks.pretrained import InferenceCost, Likeness, PretrainedNetwork, Source, TrainingCost
-from bitfleet.protocol.networks.spec import LAYOUT, LAYOUT_CHANNELS, Builder, Family, Options, register, scaled  # noqa: F401 (released names)
+from bitfleet.protocol.networks.spec import Builder, Family, Options, register, scaled
 
 STAGES: Final = ((64, 1), (128, 2), (256, 2), (512, 2))
 """Channels at full width and stride of the first block."""

@@ -12,21 +12,21 @@ import numpy as np
 
 from bitfleet.protocol.classifier.confidence import file_without_centres
 from bitfleet.protocol.operators.onnx_file import (
-    _GRAPH,
-    _INITIALIZER,
-    _METADATA,
-    _NODE,
+    GRAPH_FIELD,
+    INITIALIZER_FIELD,
     INT8,
+    METADATA_FIELD,
+    NODE_FIELD,
     Bytes,
+    Fields,
     Model,
     Node,
     Tensor,
-    _body,
-    _field,
-    _Fields,
-    _walk,
     attribute,
+    encode_field,
+    graph_fields,
     metadata,
+    walk_fields,
     without_metadata,
 )
 
@@ -62,9 +62,12 @@ def made_valid(model: bytes) -> bytes:
 def _with_unique_keys(model: bytes) -> bytes:
     """The last value of a key is the one that readers have used."""
     entries = metadata(model)
-    if len(entries) == len(_Fields(model).messages[_METADATA]):
+    if len(entries) == len(Fields(model).messages[METADATA_FIELD]):
         return model
-    pairs = (_field(_METADATA, _field(1, key.encode()) + _field(2, text.encode())) for key, text in entries.items())
+    pairs = (
+        encode_field(METADATA_FIELD, encode_field(1, key.encode()) + encode_field(2, text.encode()))
+        for key, text in entries.items()
+    )
     return b"".join([without_metadata(model, entries.keys()), *pairs])
 
 
@@ -79,45 +82,52 @@ def _with_zeros_by_channel(model: bytes) -> bytes:
         return model
     is_still_read = any(WEIGHT_ZERO in node.inputs and node.outputs[0] not in channels for node in graph.nodes)
     parts: list[Bytes] = []
-    for number, value, raw in _walk(b"".join(_Fields(model).messages[_GRAPH])):
-        if number == _NODE and not isinstance(value, int) and (width := channels.get(Node.parse(value).outputs[0])):
-            parts.append(_field(_NODE, b"".join(_with_zero_point(value, weight_zeros(width)))))
+    for number, value, raw in walk_fields(b"".join(Fields(model).messages[GRAPH_FIELD])):
+        if (
+            number == NODE_FIELD
+            and not isinstance(value, int)
+            and (width := channels.get(Node.parse(value).outputs[0]))
+        ):
+            parts.append(encode_field(NODE_FIELD, b"".join(_with_zero_point(value, weight_zeros(width)))))
         elif (
-            number != _INITIALIZER or isinstance(value, int) or is_still_read or Tensor.parse(value).name != WEIGHT_ZERO
+            number != INITIALIZER_FIELD
+            or isinstance(value, int)
+            or is_still_read
+            or Tensor.parse(value).name != WEIGHT_ZERO
         ):
             parts.append(raw)
     zeros = (Tensor.of(weight_zeros(width), np.zeros(width, np.int8)) for width in sorted(set(channels.values())))
-    others = [raw for number, _, raw in _walk(model) if number != _GRAPH]
-    return b"".join([*others, _field(_GRAPH, b"".join([*parts, *_body((), zeros)]))])
+    others = [raw for number, _, raw in walk_fields(model) if number != GRAPH_FIELD]
+    return b"".join([*others, encode_field(GRAPH_FIELD, b"".join([*parts, *graph_fields((), zeros)]))])
 
 
 def _with_zero_point(node: Bytes, name: str) -> Iterator[Bytes]:
-    single = _field(1, WEIGHT_ZERO.encode())
-    for _, _, raw in _walk(node):
-        yield _field(1, name.encode()) if raw == single else raw
+    single = encode_field(1, WEIGHT_ZERO.encode())
+    for _, _, raw in walk_fields(node):
+        yield encode_field(1, name.encode()) if raw == single else raw
 
 
 def _with_mended_functions(model: bytes) -> bytes:
     """Give the definition of `BinaryConv` the nodes that `export.passes.binary` writes."""
     nodes = (
-        each for function in _Fields(model).messages[_FUNCTION] for each in _Fields(function).messages[_FUNCTION_NODE]
+        each for function in Fields(model).messages[_FUNCTION] for each in Fields(function).messages[_FUNCTION_NODE]
     )
     if not any(map(_is_single_zero, nodes)):
         return model
     parts: list[Bytes] = []
-    for number, value, raw in _walk(model):
+    for number, value, raw in walk_fields(model):
         if number == _FUNCTION and not isinstance(value, int):
-            parts.append(_field(_FUNCTION, b"".join(_mended_function(value))))
+            parts.append(encode_field(_FUNCTION, b"".join(_mended_function(value))))
         else:
             parts.append(raw)
     return b"".join(parts)
 
 
 def _mended_function(function: Bytes) -> Iterator[Bytes]:
-    for number, value, raw in _walk(function):
+    for number, value, raw in walk_fields(function):
         if number == _FUNCTION_NODE and not isinstance(value, int) and _is_single_zero(value):
             yield _function_node("Sub", ["bias", "bias"], "zeros")
-            yield _function_node("Cast", ["zeros"], WEIGHT_ZERO, _field(5, attribute("to", INT8)))
+            yield _function_node("Cast", ["zeros"], WEIGHT_ZERO, encode_field(5, attribute("to", INT8)))
         else:
             yield raw
 
@@ -130,4 +140,6 @@ def _is_single_zero(data: Bytes) -> bool:
 def _function_node(operator: str, inputs: list[str], output: str, attributes: bytes = b"") -> bytes:
     """Unlike `Node.serialized`, this leaves the node without a name."""
     texts = [*((1, name) for name in inputs), (2, output), (4, operator), (7, "")]
-    return _field(_FUNCTION_NODE, b"".join(_field(number, text.encode()) for number, text in texts) + attributes)
+    return encode_field(
+        _FUNCTION_NODE, b"".join(encode_field(number, text.encode()) for number, text in texts) + attributes
+    )

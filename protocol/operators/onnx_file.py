@@ -24,11 +24,11 @@ _BYTES = 2
 _FIXED: Final = {1: 8, 5: 4}
 _IR_VERSION = 1
 _PRODUCER = 2
-_GRAPH = 7
+GRAPH_FIELD = 7
 _OPSET = 8
-_METADATA = 14
-_NODE = 1
-_INITIALIZER = 5
+METADATA_FIELD = 14
+NODE_FIELD = 1
+INITIALIZER_FIELD = 5
 _INPUT = 11
 _OUTPUT = 12
 _VALUE = 13
@@ -55,17 +55,19 @@ class Node:
 
     @classmethod
     def parse(cls, data: Bytes) -> Self:
-        fields = _Fields(data)
+        fields = Fields(data)
         return cls(fields.text(4), fields.texts(1), fields.texts(2), fields.text(7), fields.messages[5])
 
     def serialized(self) -> bytes:
         texts = [(1, name) for name in self.inputs] + [(2, name) for name in self.outputs]
         texts += [(3, self.outputs[0]), (4, self.operator)]
-        parts = [_field(number, text.encode()) for number, text in texts]
-        return b"".join([*parts, *(_field(5, each) for each in self.attributes), _field(7, self.domain.encode())])
+        parts = [encode_field(number, text.encode()) for number, text in texts]
+        return b"".join(
+            [*parts, *(encode_field(5, each) for each in self.attributes), encode_field(7, self.domain.encode())]
+        )
 
     def has(self, attribute: str) -> bool:
-        return any(attribute in _Fields(each).texts(1) for each in self.attributes)
+        return any(attribute in Fields(each).texts(1) for each in self.attributes)
 
 
 @dataclass
@@ -81,7 +83,7 @@ class Tensor:
     @classmethod
     def parse(cls, data: Bytes) -> Self:
         """Parse a tensor. `raw` is empty unless its elements are stored as raw data."""
-        fields = _Fields(data)
+        fields = Fields(data)
         return cls(fields.text(8), sum(fields.numbers[2]), fields.numbers[1], next(iter(fields.messages[9]), b""), data)
 
     @classmethod
@@ -102,7 +104,7 @@ class Tensor:
             return
         for size in self.shape:
             yield _number(1, size)
-        yield _number(2, self.kind) + _field(8, self.name.encode())
+        yield _number(2, self.kind) + encode_field(8, self.name.encode())
         yield _tag(9, _BYTES) + varint(len(self.raw))
         yield self.raw
 
@@ -118,24 +120,24 @@ class Model:
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        graphs = _Fields(data).messages[_GRAPH]
+        graphs = Fields(data).messages[GRAPH_FIELD]
         self._graph = graphs[0] if len(graphs) == 1 else b"".join(graphs)  # graphs are large, so avoid a copy
-        parts = _Fields(self._graph).messages
-        self.nodes = [Node.parse(each) for each in parts[_NODE]]
-        self.constants = {each.name: each for each in map(Tensor.parse, parts[_INITIALIZER])}
-        self.inputs = [name for each in parts[_INPUT] for name in _Fields(each).texts(1)]
-        self.outputs = [name for each in parts[_OUTPUT] for name in _Fields(each).texts(1)]
+        parts = Fields(self._graph).messages
+        self.nodes = [Node.parse(each) for each in parts[NODE_FIELD]]
+        self.constants = {each.name: each for each in map(Tensor.parse, parts[INITIALIZER_FIELD])}
+        self.inputs = [name for each in parts[_INPUT] for name in Fields(each).texts(1)]
+        self.outputs = [name for each in parts[_OUTPUT] for name in Fields(each).texts(1)]
 
     def serialized(self, domain: str, pictures: Iterable[str]) -> bytes:
         """Serialize the edited file, importing version 1 of `domain` and declaring `pictures` as 4-D uint8 values."""
-        parts = _body(self.nodes, self.constants.values())
-        shape = _field(1, b"") * 4
-        kind = _field(2, _field(1, _number(1, UINT8) + _field(2, shape)))
-        parts += [_field(_VALUE, _field(1, name.encode()) + kind) for name in pictures]
-        parts += [raw for number, _, raw in _walk(self._graph) if number not in {_NODE, _INITIALIZER}]
-        head = _tag(_GRAPH, _BYTES) + varint(sum(map(len, parts)))
-        imported = _field(_OPSET, _field(1, domain.encode()) + _number(2, 1))
-        others = [raw for number, _, raw in _walk(self._data) if number != _GRAPH]
+        parts = graph_fields(self.nodes, self.constants.values())
+        shape = encode_field(1, b"") * 4
+        kind = encode_field(2, encode_field(1, _number(1, UINT8) + encode_field(2, shape)))
+        parts += [encode_field(_VALUE, encode_field(1, name.encode()) + kind) for name in pictures]
+        parts += [raw for number, _, raw in walk_fields(self._graph) if number not in {NODE_FIELD, INITIALIZER_FIELD}]
+        head = _tag(GRAPH_FIELD, _BYTES) + varint(sum(map(len, parts)))
+        imported = encode_field(_OPSET, encode_field(1, domain.encode()) + _number(2, 1))
+        others = [raw for number, _, raw in walk_fields(self._data) if number != GRAPH_FIELD]
         return b"".join([*others, imported, head, *parts])
 
 
@@ -149,36 +151,49 @@ def new_model(
     ir_version: int,
 ) -> bytes:
     """Serialize a file with the metadata `facts`. `ends` are from `declared`: the input, and then the outputs."""
-    parts = [*_body(nodes, constants), _field(2, b"bitfleet"), _field(_INPUT, ends[0])]
-    parts += [_field(_OUTPUT, each) for each in ends[1:]]
-    head = [_number(_IR_VERSION, ir_version), _field(_PRODUCER, b"bitfleet"), _field(_OPSET, _number(2, opset))]
-    head += [_field(_METADATA, _field(1, key.encode()) + _field(2, text.encode())) for key, text in facts.items()]
-    return b"".join([*head, _tag(_GRAPH, _BYTES), varint(sum(map(len, parts))), *parts])
+    parts = [*graph_fields(nodes, constants), encode_field(2, b"bitfleet"), encode_field(_INPUT, ends[0])]
+    parts += [encode_field(_OUTPUT, each) for each in ends[1:]]
+    head = [
+        _number(_IR_VERSION, ir_version),
+        encode_field(_PRODUCER, b"bitfleet"),
+        encode_field(_OPSET, _number(2, opset)),
+    ]
+    head += [
+        encode_field(METADATA_FIELD, encode_field(1, key.encode()) + encode_field(2, text.encode()))
+        for key, text in facts.items()
+    ]
+    return b"".join([*head, _tag(GRAPH_FIELD, _BYTES), varint(sum(map(len, parts))), *parts])
 
 
 def declared(name: str, kind: int, shape: Iterable[int | str]) -> bytes:
     """Encode a value's type. A size that is a name is free."""
-    sizes = (_field(1, _number(1, size) if isinstance(size, int) else _field(2, size.encode())) for size in shape)
-    return _field(1, name.encode()) + _field(2, _field(1, _number(1, kind) + _field(2, b"".join(sizes))))
+    sizes = (
+        encode_field(1, _number(1, size) if isinstance(size, int) else encode_field(2, size.encode())) for size in shape
+    )
+    return encode_field(1, name.encode()) + encode_field(
+        2, encode_field(1, _number(1, kind) + encode_field(2, b"".join(sizes)))
+    )
 
 
 def attribute(name: str, value: int | Sequence[int]) -> bytes:
     """Encode an attribute of the type INT or INTS. Its numbers must not be negative."""
     if isinstance(value, int):
-        return _field(1, name.encode()) + _number(3, value) + _number(20, 2)
-    return _field(1, name.encode()) + b"".join(_number(8, each) for each in value) + _number(20, 7)
+        return encode_field(1, name.encode()) + _number(3, value) + _number(20, 2)
+    return encode_field(1, name.encode()) + b"".join(_number(8, each) for each in value) + _number(20, 7)
 
 
 def with_suffix(attribute: Bytes, suffix: str) -> bytes:
     """Lengthen an attribute's name."""
-    name = _Fields(attribute).text(1) + suffix
-    return b"".join([_field(1, name.encode()), *(raw for number, _, raw in _walk(attribute) if number != 1)])
+    name = Fields(attribute).text(1) + suffix
+    return b"".join(
+        [encode_field(1, name.encode()), *(raw for number, _, raw in walk_fields(attribute) if number != 1)]
+    )
 
 
 def with_output(model: bytes, name: str, kind: int) -> bytes:
     """Expose the intermediate value `name`, with element type `kind`, as an additional output."""
-    value = _field(1, name.encode()) + _field(2, _field(1, _number(1, kind)))
-    return b"".join([model, _field(_GRAPH, _field(_OUTPUT, value))])  # the model may be a mapped file
+    value = encode_field(1, name.encode()) + encode_field(2, encode_field(1, _number(1, kind)))
+    return b"".join([model, encode_field(GRAPH_FIELD, encode_field(_OUTPUT, value))])  # the model may be a mapped file
 
 
 def with_activations(model: bytes, layer: str, precision: Precision) -> bytes:
@@ -190,50 +205,53 @@ def edited(model: bytes, constants: Iterable[Tensor], facts: Mapping[str, str]) 
     """Replace the constants of these names, and all metadata."""
     new = {constant.name: constant for constant in constants}
     graph: list[Bytes] = []
-    for number, value, raw in _walk(b"".join(_Fields(model).messages[_GRAPH])):
-        name = Tensor.parse(value).name if number == _INITIALIZER and not isinstance(value, int) else ""
-        graph += _body((), [new[name]]) if name in new else [raw]
-    others = [raw for number, _, raw in _walk(model) if number not in {_GRAPH, _METADATA}]
-    pairs = [_field(_METADATA, _field(1, key.encode()) + _field(2, text.encode())) for key, text in facts.items()]
-    return b"".join([*others, _tag(_GRAPH, _BYTES), varint(sum(map(len, graph))), *graph, *pairs])
+    for number, value, raw in walk_fields(b"".join(Fields(model).messages[GRAPH_FIELD])):
+        name = Tensor.parse(value).name if number == INITIALIZER_FIELD and not isinstance(value, int) else ""
+        graph += graph_fields((), [new[name]]) if name in new else [raw]
+    others = [raw for number, _, raw in walk_fields(model) if number not in {GRAPH_FIELD, METADATA_FIELD}]
+    pairs = [
+        encode_field(METADATA_FIELD, encode_field(1, key.encode()) + encode_field(2, text.encode()))
+        for key, text in facts.items()
+    ]
+    return b"".join([*others, _tag(GRAPH_FIELD, _BYTES), varint(sum(map(len, graph))), *graph, *pairs])
 
 
 def metadata(model: bytes) -> dict[str, str]:
-    return {pair.text(1): pair.text(2) for pair in map(_Fields, _Fields(model).messages[_METADATA])}
+    return {pair.text(1): pair.text(2) for pair in map(Fields, Fields(model).messages[METADATA_FIELD])}
 
 
 def without_metadata(model: bytes, keys: Container[str]) -> bytes:
     """Remove these entries of the metadata. The rest keeps its bytes."""
-    fields = list(_walk(model))
+    fields = list(walk_fields(model))
     kept = [
         raw
         for number, value, raw in fields
-        if number != _METADATA or isinstance(value, int) or _Fields(value).text(1) not in keys
+        if number != METADATA_FIELD or isinstance(value, int) or Fields(value).text(1) not in keys
     ]
     return model if len(kept) == len(fields) else b"".join(kept)
 
 
 def producer_and_domains(model: bytes) -> tuple[str, set[str]]:
     """Return the program that wrote a file, and the operator sets that it imports."""
-    fields = _Fields(model)
-    return fields.text(_PRODUCER), {_Fields(opset).text(1) for opset in fields.messages[_OPSET]}
+    fields = Fields(model)
+    return fields.text(_PRODUCER), {Fields(opset).text(1) for opset in fields.messages[_OPSET]}
 
 
-def _body(nodes: Iterable[Node], constants: Iterable[Tensor]) -> list[Bytes]:
-    parts: list[Bytes] = [_field(_NODE, node.serialized()) for node in nodes]
+def graph_fields(nodes: Iterable[Node], constants: Iterable[Tensor]) -> list[Bytes]:
+    parts: list[Bytes] = [encode_field(NODE_FIELD, node.serialized()) for node in nodes]
     for constant in constants:
         pieces = list(constant.parts())
-        parts += [_tag(_INITIALIZER, _BYTES) + varint(sum(map(len, pieces))), *pieces]
+        parts += [_tag(INITIALIZER_FIELD, _BYTES) + varint(sum(map(len, pieces))), *pieces]
     return parts
 
 
-class _Fields:
+class Fields:
     """A message's values by field number: varints in `numbers`, and all others in `messages`."""
 
     def __init__(self, data: Bytes) -> None:
         self.numbers = defaultdict[int, list[int]](list)
         self.messages = defaultdict[int, list[Bytes]](list)
-        for number, value, _ in _walk(data):
+        for number, value, _ in walk_fields(data):
             if isinstance(value, int):
                 self.numbers[number].append(value)
             else:
@@ -246,7 +264,7 @@ class _Fields:
         return "".join(self.texts(number))
 
 
-def _walk(data: Bytes) -> Iterator[tuple[int, int | memoryview, memoryview]]:
+def walk_fields(data: Bytes) -> Iterator[tuple[int, int | memoryview, memoryview]]:
     """Yield each field's number, its value, and its bytes including the tag."""
     view = memoryview(data)
     at = 0
@@ -284,7 +302,7 @@ def _number(number: int, value: int) -> bytes:
     return _tag(number, _NUMBER) + varint(value)
 
 
-def _field(number: int, value: Bytes) -> bytes:
+def encode_field(number: int, value: Bytes) -> bytes:
     return b"".join([_tag(number, _BYTES), varint(len(value)), value])
 
 
@@ -302,12 +320,12 @@ def with_last_values(file: bytes, operators: Sequence[str]) -> bytes:
     """
     model = Model(file)
     (scan,) = (node for node in model.nodes if node.operator == _SCAN)
-    (at,) = (at for at, attribute in enumerate(scan.attributes) if _Fields(attribute).messages[_BODY])
-    (body,) = _Fields(scan.attributes[at]).messages[_BODY]
-    last = {node.operator: node.outputs[0] for node in map(Node.parse, _Fields(body).messages[_NODE])}
-    is_float = _field(2, _field(1, _number(1, FLOAT)))
-    outputs = b"".join(_field(_OUTPUT, _field(1, last[name].encode()) + is_float) for name in operators)
-    scan.attributes[at] = bytes(scan.attributes[at]) + _field(_BODY, outputs)  # readers merge repeated messages
+    (at,) = (at for at, attribute in enumerate(scan.attributes) if Fields(attribute).messages[_BODY])
+    (body,) = Fields(scan.attributes[at]).messages[_BODY]
+    last = {node.operator: node.outputs[0] for node in map(Node.parse, Fields(body).messages[NODE_FIELD])}
+    is_float = encode_field(2, encode_field(1, _number(1, FLOAT)))
+    outputs = b"".join(encode_field(_OUTPUT, encode_field(1, last[name].encode()) + is_float) for name in operators)
+    scan.attributes[at] = bytes(scan.attributes[at]) + encode_field(_BODY, outputs)  # readers merge repeated messages
     scan.outputs += operators
     edited = model.serialized("bitfleet.unused", ())
     for name in operators:

@@ -154,7 +154,7 @@ def mask_sums(
 ) -> tuple[bytes, bytes]:
     """Mask the sums once per helper. Return the payload and the `seeds` of its manifest.
 
-    `helpers`, `origin`, `key` and `randomness` are as for votes (`masked_update`).
+    `helpers`, `origin`, `key` and `randomness` are as in `mask_votes`.
 
     Raises:
         LocalProtocolError: there are more pictures than lanes hold, or the randomness has the wrong length.

@@ -366,7 +366,7 @@ class RoundState:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A change from one base model state to the next (`reference`). `before` is empty if it applies to any state."""
+    """A change from one base model state to the next (`base_model`). `before` is empty if it applies to any state."""
 
     before: bytes = key(1, DIGEST)
     digest: bytes = key(2, DIGEST)
@@ -437,7 +437,7 @@ class Offer:
         clip: if set, the update consists of votes (`privacy.votes`) drawn with `vote_step`.
         helpers: if set, the votes are masked for each helper in lanes of `lane_bits`; `round_id` identifies the round.
         backbone: if set, the device sends `feature_sums` instead of training. It computes them with `features` or any
-            other file with this backbone, and masks them if there are `helpers` (`privacy.masked_sums`).
+            other file with this backbone, and masks them if there are `helpers` (`privacy.masked_payloads`).
         held_out: if set with `backbone`, the device sends the score of that blob's classifiers instead of sums.
         most_steps: if set, training ends after this many batches, even within an epoch.
         pictures: how many pictures `held_out` was solved from; 0 if unknown.
@@ -446,9 +446,9 @@ class Offer:
         teachers: if there is one, feature sums are followed by those of the pictures that it has labelled.
         may_wait: whether the device does this only while its budget has energy to spare, and never saves up for it.
         is_setup: whether the device needs them once, to move to the rung that its budget allows.
-        turns: a byte for each class, with the turns that sums, scores and training use (`classifier.turns`).
+        turns: a byte for each class, with the turns that sums, scores and training use (`classifier.flips`).
         most_turned: for how many pictures the device may compute turned copies that it does not have yet.
-        probes: whether feature sums are followed by a probe (`classifier.turn_probe`).
+        probes: whether feature sums are followed by a probe (`classifier.flips`).
         plain_source: if given, sums with flipped copies are followed by those without, unless they have this `source`.
         folds: if set, a score is of the pictures in this many folds, and is followed by their grouping.
         stored_sums: if there is a record, feature sums may be sent as patches.
@@ -665,7 +665,7 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class MaskRequest:
-    """Aggregator → one helper: add up the masks of the devices in a blob (`privacy.device_set`), and upload the sum.
+    """Aggregator → one helper: add up the masks of the devices in a blob (`privacy.sealing`), and upload the sum.
 
     The sum is uploaded like an update. In its manifest, `base` is the blob's digest and `samples` the device count.
     """

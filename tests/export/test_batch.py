@@ -19,7 +19,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.inputs.strategies import SMALL, random_tensors
 
-from bitfleet.export.batch import DIGEST_BYTES, Cache, ExportJob, export_all
+from bitfleet.export.batch import Cache, ExportJob, export_all
+from bitfleet.export.cache_folder import DIGEST_BYTES
 from bitfleet.export.check import Export
 from bitfleet.export.errors import ExportError
 from bitfleet.export.workers import run_all, run_one

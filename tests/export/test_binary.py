@@ -12,7 +12,8 @@ from onnx import ModelProto, numpy_helper
 from bitfleet.export import ort
 from bitfleet.export.check import check
 from bitfleet.export.errors import CheckFailed, ExportError
-from bitfleet.export.passes import binary, integer_numbers, to_onnx
+from bitfleet.export.graph import integer_numbers
+from bitfleet.export.passes import binary, to_onnx
 from bitfleet.export.reference import IntegerNetwork
 from bitfleet.export.writer import LOGITS, parse, serialize
 from bitfleet.protocol import operators

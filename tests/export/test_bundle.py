@@ -10,18 +10,9 @@ import numpy.typing as npt
 import onnx
 import pytest
 
-from bitfleet.export.bundle import (
-    CARD_FILE,
-    MANIFEST_FILE,
-    MAX_CLASSES_TOLD,
-    MODEL_FILE,
-    SIGNATURE_FILE,
-    Export,
-    export_model,
-    read_bundle,
-    write_bundle,
-)
+from bitfleet.export.bundle import CARD_FILE, MANIFEST_FILE, MODEL_FILE, SIGNATURE_FILE, read_bundle, write_bundle
 from bitfleet.export.card import card, class_accuracy
+from bitfleet.export.check import MAX_CLASSES_TOLD, Export, export_model
 from bitfleet.export.errors import BundleError, ExportError
 from bitfleet.export.writer import read_metadata
 from bitfleet.protocol.model.architecture import Architecture, Tensors

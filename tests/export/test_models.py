@@ -12,7 +12,8 @@ import pytest
 from onnx import TensorProto, numpy_helper
 
 from bitfleet.export import ort
-from bitfleet.export.passes import integer_numbers, to_onnx
+from bitfleet.export.graph import integer_numbers
+from bitfleet.export.passes import to_onnx
 from bitfleet.export.passes.integer_arithmetic import integer_arithmetic
 from bitfleet.export.reference import FloatNetwork, IntegerNetwork
 from bitfleet.export.writer import LOGITS, OPSET, pack_weights, parse, serialize

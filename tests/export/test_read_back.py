@@ -6,8 +6,8 @@ import pytest
 from bitfleet.export import ort
 from bitfleet.export.errors import ExportError
 from bitfleet.export.graph import float_numbers, integer_numbers
-from bitfleet.export.passes import integer_model
 from bitfleet.export.passes.float_arithmetic import float_model
+from bitfleet.export.passes.integer_arithmetic import integer_model
 from bitfleet.export.positions import positions_from, resize_positions
 from bitfleet.export.read_back import at_eight_bits, read_back
 from bitfleet.export.weights import Weights

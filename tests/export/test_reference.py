@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from bitfleet.export.passes import integer_numbers
+from bitfleet.export.graph import integer_numbers
 from bitfleet.export.reference import FloatNetwork, IntegerNetwork
 from bitfleet.protocol.model.architecture import Architecture, Layer, Tensors
 from bitfleet.protocol.model.precision import FP32, Precision

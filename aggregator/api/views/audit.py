@@ -9,10 +9,7 @@ from pydantic import BaseModel, Field
 
 from bitfleet.aggregator.api.views import Json, some_of
 from bitfleet.common.number_formats import size, span
-from bitfleet.common.text import (
-    FORMULA,  # noqa: F401 (FORMULA was defined here)
-    csv_text,
-)
+from bitfleet.common.text import csv_text
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 
 ACTIONS: Final = {

@@ -29,7 +29,7 @@ from bitfleet.common.number_formats import span
 from bitfleet.export.errors import ExportError
 from bitfleet.export.foreign.adopt import adopt
 from bitfleet.export.foreign.backbones import Recognised, adopt_cut, adopt_dinov2, recognise_network
-from bitfleet.export.foreign.checkpoint import READERS, _reader_by_content, read_checkpoint
+from bitfleet.export.foreign.checkpoint import READERS, read_checkpoint, reader_by_content
 from bitfleet.export.foreign.preprocess import Preprocessing
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.codec.payload import MAGIC
@@ -279,7 +279,7 @@ def repository_of(start: Path) -> Repository | None:
 def is_checkpoint(start: Path) -> bool:
     """Whether a path is a file other than our weights files. Only one that cannot be read is judged by its name."""
     with suppress(OSError, ExportError):
-        if _reader_by_content(start):
+        if reader_by_content(start):
             return True
         with start.open("rb") as file:
             return file.read(len(MAGIC)) != MAGIC and start.suffix.lower() != ".bf"

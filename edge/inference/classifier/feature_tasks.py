@@ -22,7 +22,7 @@ from bitfleet.datasets.dataset import Classes, DataError, NoLabels
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.parallel import on_threads
 from bitfleet.datasets.site_pictures import Sample, digest_of_labels
-from bitfleet.datasets.source import LabelledPictures, StoredFiles, _StampedFiles, in_fleet
+from bitfleet.datasets.source import LabelledPictures, StampedFiles, StoredFiles, in_fleet
 from bitfleet.edge.inference.classifier.evaluation import evaluate, judged
 from bitfleet.edge.inference.classifier.feature_cache import Features, cache_in, features_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
@@ -232,7 +232,7 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
         source = open_pictures()
         stamped = source
         if isinstance(source.pictures, StoredFiles):
-            stamped = replace(source, pictures=_StampedFiles(source.pictures.paths))
+            stamped = replace(source, pictures=StampedFiles(source.pictures.paths))
         state = stamped.state(names)
         labelled = in_fleet(stamped, names, fleet).grouped(folder)
         if model.is_trained:

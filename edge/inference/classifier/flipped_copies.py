@@ -15,7 +15,7 @@ from bitfleet.edge.training.task import Turning
 from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier import flips as flip_rules
 from bitfleet.protocol.classifier.class_names import labels_by_question
-from bitfleet.protocol.classifier.flips import _VALIDATED, ORIENTATIONS, Turn
+from bitfleet.protocol.classifier.flips import ORIENTATIONS, VALIDATED_FLIPS, Turn
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, Float64, regress
 
 # --- Flip gains ---
@@ -31,7 +31,7 @@ def _flip_gains(features: Features, model: FeatureModel, names: Sequence[str]) -
     A large question is sampled, so that it has fewer rows than features, and the work does not grow with the pictures.
     """
     most = (features.inputs - 1) // ORIENTATIONS
-    possible = [flips for flips in _VALIDATED if flips in flip_rules.possible(model.network.input_shape)]
+    possible = [flips for flips in VALIDATED_FLIPS if flips in flip_rules.possible(model.network.input_shape)]
     gains = {}
     for labels in labels_by_question(names):
         numbers_M = np.flatnonzero(np.isin(features.labels_N, labels))

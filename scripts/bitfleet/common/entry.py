@@ -27,7 +27,7 @@ _PLAIN: Final = {
 }
 
 
-def is_undecodable(argument: str) -> bool:
+def _is_undecodable(argument: str) -> bool:
     """Python puts a lone surrogate in place of each byte that it cannot decode."""
     return any("\udc80" <= character <= "\udcff" for character in argument)
 
@@ -44,7 +44,7 @@ def _replaced(error: UnicodeError) -> tuple[str | bytes, int]:
     """Other characters are escaped, so that names stay distinct. A file name's undecoded bytes pass through."""
     assert isinstance(error, UnicodeEncodeError)
     character = error.object[error.start]
-    errors = "surrogateescape" if is_undecodable(character) else "backslashreplace"
+    errors = "surrogateescape" if _is_undecodable(character) else "backslashreplace"
     return _PLAIN.get(character) or character.encode("ascii", errors), error.start + 1
 
 
@@ -83,7 +83,7 @@ def starting(command: str, extra: str) -> Iterator[None]:
         sys.exit(128 + signal.SIGINT)
     except UnicodeEncodeError:  # arguments are not rejected beforehand, since a path may have any bytes
         for position, argument in enumerate(sys.argv[1:], 1):
-            if is_undecodable(argument):
+            if _is_undecodable(argument):
                 sys.exit(f"error: argument {position} {NOT_UTF_8}")  # not quoted, as it may be a password
         raise
     except ModuleNotFoundError as error:
@@ -103,7 +103,7 @@ def lacking(error: ModuleNotFoundError, user: str, extra: str) -> str:
     return f"{user} needs the extra '{extra}' ({library} is not installed); {how_to_install(extra)}"
 
 
-def _installer() -> str:
+def install_command() -> str:
     """Return the command that adds a package to this environment."""
     from shlex import quote  # noqa: PLC0415 (only for errors)
 
@@ -121,7 +121,7 @@ def how_to_install(extra: str) -> str:
     from importlib.metadata import distributions  # noqa: PLC0415
     from shlex import quote  # noqa: PLC0415
 
-    install = _installer()
+    install = install_command()
     recorded = next((found.read_text("direct_url.json") for found in distributions(name="bitfleet")), None)
     origin = json.loads(recorded or "{}")
     if "vcs_info" in origin:

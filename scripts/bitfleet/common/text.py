@@ -39,7 +39,7 @@ def markdown_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str
     return "\n".join([header, f"|{'---|' * len(columns)}", *body])
 
 
-def spreadsheet_cell(text: str) -> str:
+def _spreadsheet_cell(text: str) -> str:
     """Make text printable, and put `'` before anything that looks like a formula."""
     return FORMULA.sub(r"\1'", printable(text))
 
@@ -68,7 +68,7 @@ def csv_text(rows: Iterable[Iterable[object]], *, quote_all: bool = False) -> st
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_ALL if quote_all else csv.QUOTE_MINIMAL)
     for row in rows:
-        writer.writerow(spreadsheet_cell(cell) if isinstance(cell, str) else cell for cell in row)
+        writer.writerow(_spreadsheet_cell(cell) if isinstance(cell, str) else cell for cell in row)
     return text.getvalue()
 
 

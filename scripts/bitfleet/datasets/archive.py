@@ -41,7 +41,7 @@ _SECOND_BYTE: Final = re.compile(rb"([\x81-\xfe])\\")
 
 
 @dataclass(frozen=True, slots=True)
-class ZipNames:
+class _ZipNames:
     """The names of a zip file's members.
 
     Attributes:
@@ -53,13 +53,13 @@ class ZipNames:
     unstated: set[str]
 
 
-def read_names(members: Sequence[ZipInfo]) -> ZipNames:
+def _read_names(members: Sequence[ZipInfo]) -> _ZipNames:
     """Raises ValueError for a name that is not in its stated encoding."""
     stated = [_stated_name(member) for member in members]
     others = [_name_bytes(member) for member, name in zip(members, stated, strict=True) if name is None]
     are_utf_8 = all(map(_is_utf_8, others))  # a single name in a code page may be valid UTF-8 by chance
     has_slashes = any("/" in member.orig_filename for member in members)
-    names = ZipNames([], set())
+    names = _ZipNames([], set())
     for member, name in zip(members, stated, strict=True):
         if name is not None:
             names.paths.append(name.replace("\\", "/"))
@@ -107,7 +107,7 @@ def _is_utf_8(name: bytes) -> bool:
     return is_text(name.decode(errors="surrogateescape"))
 
 
-def note_unstated(folder: Path, names: Iterable[str]) -> None:
+def _note_unstated(folder: Path, names: Iterable[str]) -> None:
     """Add to the list of an unpacked folder. It has one already if it was packed from such a folder."""
     with (folder / UNSTATED_FILE).open("a", encoding="utf-8", newline="") as file:
         file.writelines(f"{name}/" for name in names)
@@ -194,7 +194,7 @@ def _unpack(archive: Path, folder: Path) -> None:
     """Write plain files only. `ZipFile` never reads more of a member than its declared size."""
     with ZipFile(archive) as opened:
         members = opened.infolist()
-        names = read_names(members)
+        names = _read_names(members)
         files = {member: name for member, name in zip(members, names.paths, strict=True) if not name.endswith("/")}
         for member, name in files.items():
             _check_member(archive, member, name)
@@ -206,7 +206,7 @@ def _unpack(archive: Path, folder: Path) -> None:
                 shutil.copyfileobj(source, file)
             written_s = time.mktime((*member.date_time, 0, 0, -1))  # it may be the only sign of the picture's day
             os.utime(path, (written_s, written_s))
-    note_unstated(folder, names.unstated)
+    _note_unstated(folder, names.unstated)
 
 
 def _check_member(archive: Path, member: ZipInfo, name: str) -> None:

@@ -133,7 +133,7 @@ def _zone_after(clock: re.Match[str]) -> timezone | None:
     return timezone(-offset if zone["sign"] == "-" else offset)
 
 
-def time_in_exif(path: Path, zone: timezone | None = None) -> Taken | None:
+def _time_in_exif(path: Path, zone: timezone | None = None) -> Taken | None:
     """Some phones write a Unix time there, which is converted to `zone`, or else to local time."""
     with suppress(Exception):  # damaged tags raise all kinds, and the picture is usable without them
         with quietly(), Image.open(path) as picture:
@@ -147,7 +147,7 @@ def time_in_exif(path: Path, zone: timezone | None = None) -> Taken | None:
     return None
 
 
-def time_of_file(path: Path) -> Taken | None:
+def _time_of_file(path: Path) -> Taken | None:
     try:
         return from_unix_time(path.stat().st_mtime)
     except (OSError, OverflowError, ValueError):
@@ -245,7 +245,7 @@ def _record(path: Path | None, key: bytes) -> npt.NDArray[Any]:
     if path is not None:
         with suppress(DataError):
             record["look"] = read_picture(path, (1, _SIDE, _SIDE)).ravel()
-            record["taken_s"] = local_seconds(time_in_exif(path))
+            record["taken_s"] = local_seconds(_time_in_exif(path))
     record["check"] = _check(record)
     return record
 
@@ -257,10 +257,10 @@ def local_seconds(taken: Taken | None) -> float:
 def time_for_table(path: Path) -> str:
     """Return the local time of the EXIF data, the name or the file, or only the day if none has a time on it."""
     named = None if FROM_CAMERA.fullmatch(path.name) else time_in_name(path.name)
-    stated = [taken for taken in (time_in_exif(path), named) if taken and are_possible(np.array(taken.local_s))]
+    stated = [taken for taken in (_time_in_exif(path), named) if taken and are_possible(np.array(taken.local_s))]
     if not stated:
-        return str(time_of_file(path) or "")
-    return str(stated[0].completed_by(stated[-1]).completed_by(time_of_file(path)))
+        return str(_time_of_file(path) or "")
+    return str(stated[0].completed_by(stated[-1]).completed_by(_time_of_file(path)))
 
 
 # --- Recognizing a file after it has been renamed, moved, copied or tagged ---
@@ -277,7 +277,7 @@ def identity_of(path: Path) -> bytes:
             file.seek(0)
             return file_digest(file, "sha256").digest()
         data = file.read()
-    taken_s = local_seconds(time_in_exif(path, UTC))  # the same in every zone
+    taken_s = local_seconds(_time_in_exif(path, UTC))  # the same in every zone
     return sha256(_without_metadata(data) + str(taken_s).encode()).digest()
 
 

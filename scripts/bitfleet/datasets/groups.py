@@ -13,7 +13,7 @@ pictures well enough is used:
 Only objects and days show the accuracy on new pictures. A group's fold depends on nothing but its name or date, so
 that it stays the same as pictures are added and is the same on all devices. The exceptions are the oldest groups,
 which the devices spread over the folds, or a young fleet would hold back half of its pictures at once. And
-once a device has fine-tuned, its groups keep their folds (`trained_folds`).
+once a device has fine-tuned, its groups keep their folds (`stored_folds`).
 """
 
 import os

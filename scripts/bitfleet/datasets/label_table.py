@@ -50,7 +50,7 @@ _MAX_LIST_BYTES: Final = 1 << 21
 
 
 @dataclass(frozen=True, slots=True)
-class ClassList:
+class _ClassList:
     """The names in a file, by their numbers. If it has none, `is_numbered` is False and they count from 0."""
 
     path: Path
@@ -58,7 +58,7 @@ class ClassList:
     is_numbered: bool
 
 
-def class_list_beside(table: Path, read_text: Callable[[Path], str]) -> ClassList | None:
+def _class_list_beside(table: Path, read_text: Callable[[Path], str]) -> _ClassList | None:
     """Find the list of classes in a label file's folder. Raises DataError if it is unclear, or if two differ."""
     paths = sorted(path for path in table.parent.iterdir() if _LIST_NAME.fullmatch(path.name) and path != table)
     texts = {path: read_text(path) for path in paths if path.is_file() and path.stat().st_size <= _MAX_LIST_BYTES}
@@ -69,7 +69,7 @@ def class_list_beside(table: Path, read_text: Callable[[Path], str]) -> ClassLis
     return max(lists, key=lambda each: each.is_numbered, default=None)
 
 
-def names_of_numbers(classes: ClassList, used: Collection[int], others: Callable[[], set[int]]) -> Mapping[int, str]:
+def _names_of_numbers(classes: _ClassList, used: Collection[int], others: Callable[[], set[int]]) -> Mapping[int, str]:
     """Decide whether the `used` numbers count from 0 or 1. `others` returns those of the set's other splits.
 
     Raises:
@@ -91,7 +91,7 @@ def names_of_numbers(classes: ClassList, used: Collection[int], others: Callable
     )
 
 
-def _parse_class_list(path: Path, text: str) -> ClassList | None:
+def _parse_class_list(path: Path, text: str) -> _ClassList | None:
     """Return None for a file that lists pictures."""
     lines = dict(numbered_lines(text))
     if not lines:
@@ -100,14 +100,14 @@ def _parse_class_list(path: Path, text: str) -> ClassList | None:
         return None
     first, heading = next(iter(lines.items()))
     if len(lines) == 1:
-        return ClassList(path, dict(enumerate(map(_unquoted, re.split("[,;\t]", heading)))), is_numbered=False)
+        return _ClassList(path, dict(enumerate(map(_unquoted, re.split("[,;\t]", heading)))), is_numbered=False)
     words = words_of(heading)
     if words and words <= _HEADINGS and not re.search(r"\d", heading) and not words <= words_of(lines[max(lines)]):
         del lines[first]
     for pattern in (_NUMBER_FIRST, _NUMBER_LAST):
         if names := _numbered(path, lines, pattern):
-            return ClassList(path, names, is_numbered=True)
-    return ClassList(path, dict(enumerate(map(_unquoted, lines.values()))), is_numbered=False)
+            return _ClassList(path, names, is_numbered=True)
+    return _ClassList(path, dict(enumerate(map(_unquoted, lines.values()))), is_numbered=False)
 
 
 def _numbered(path: Path, lines: Mapping[int, str], pattern: re.Pattern[str]) -> dict[int, str]:
@@ -259,14 +259,14 @@ def _with_names(
         row = next(row for row, names in enumerate(labels) if label in names)
         return f"{sheet.locate(path, row)}: the label {quoted(label)}"
 
-    classes = class_list_beside(path, partial(read_label_text, pictures=pictures))
+    classes = _class_list_beside(path, partial(read_label_text, pictures=pictures))
     if classes is None:
         odd = [label for label, count in counts.items() if count == 1 and label not in numbers]
         remarks += [f"{place_of(label)} is not a number like the others, and becomes a class" for label in odd[:_NAMED]]
         return labels
     if not classes.is_numbered and counts.keys() <= set(classes.names.values()):
         return labels
-    names = names_of_numbers(classes, set(numbers.values()), partial(_numbers_of_other_splits, path, pictures))
+    names = _names_of_numbers(classes, set(numbers.values()), partial(_numbers_of_other_splits, path, pictures))
     named = {name: name for name in names.values()}
     named |= {label: _class_name(names[number]) for label, number in numbers.items() if number in names}
     for label in counts:

@@ -36,7 +36,7 @@ from bitfleet.datasets.label_columns import is_one_to_one
 from bitfleet.datasets.label_table import LabelTable, counted, read_label_table
 from bitfleet.datasets.picture_names import PictureIndex
 from bitfleet.datasets.source_layout import MAX_FILES, doubts_about, read_layout
-from bitfleet.datasets.table_choice import EXAMPLE, MAX_TABLES, Splits, choose_table, splits_beside, unlabelled_note  # noqa: F401 (released names)
+from bitfleet.datasets.table_choice import Splits, choose_table, splits_beside, unlabelled_note
 from bitfleet.protocol.classifier.class_names import class_key, composed, is_text, listed, quoted
 from bitfleet.protocol.text import printable
 

@@ -31,7 +31,7 @@ from bitfleet.datasets.fit import Colours, fit_array, mode_for
 from bitfleet.datasets.groups import Groups, groups_of
 from bitfleet.datasets.labelled_files import labelled_files
 from bitfleet.datasets.parallel import decoded
-from bitfleet.datasets.picture_file import MAX_PIXELS, memory_limit_bytes, read_picture  # noqa: F401 (its old place)
+from bitfleet.datasets.picture_file import memory_limit_bytes, read_picture
 from bitfleet.datasets.stamps import STAMP_BYTES, stamps_of
 from bitfleet.protocol.classifier.class_names import ask_about_unknown, match, quoted
 from bitfleet.protocol.model.architecture import Shape
@@ -41,7 +41,7 @@ Reasons = dict[int, str]
 
 MEMORY_SHARE: Final = 4
 """Pictures use at most a quarter of the memory. On a small board, the trainer needs the rest."""
-_ANY_SHAPE: Final = (1, 32, 32)
+ANY_SHAPE: Final = (1, 32, 32)
 """The shape used to test whether a picture is readable."""
 _BLOCK: Final = 256
 """How many pictures of an array are converted at a time."""
@@ -141,7 +141,7 @@ class StoredFiles:
 
 
 @dataclass(frozen=True)
-class _StampedFiles(StoredFiles):
+class StampedFiles(StoredFiles):
     """Files whose stamps are read only once, and so do not show later changes."""
 
     @cached_property
@@ -153,7 +153,7 @@ class _StampedFiles(StoredFiles):
 
 
 @dataclass(frozen=True)
-class _ScannedFiles(_StampedFiles):
+class ScannedFiles(StampedFiles):
     """The files of a scan. Those in `passed_N` were in the last scan, and are not decoded again."""
 
     passed_N: npt.NDArray[np.uint64]
@@ -238,7 +238,7 @@ def _read(input_shape: Shape, path: Path) -> tuple[Pictures | str, Colours]:
         return str(error), colours
 
 
-def _state_of(names: Sequence[str], stamps: bytes, labels_N: Labels | None, *, are_files: bool) -> bytes:
+def source_state(names: Sequence[str], stamps: bytes, labels_N: Labels | None, *, are_files: bool) -> bytes:
     whole = sha256("\0".join(names).encode(errors="surrogateescape"))
     whole.update(stamps)
     whole.update(_GROUPED if are_files else b"")
@@ -246,7 +246,7 @@ def _state_of(names: Sequence[str], stamps: bytes, labels_N: Labels | None, *, a
     return whole.digest()
 
 
-def _classes_line(names: Sequence[str], labels_N: Labels) -> str:
+def describe_classes(names: Sequence[str], labels_N: Labels) -> str:
     counts = np.bincount(labels_N, minlength=len(names)).tolist()
     classes = ", ".join(f"{quoted(name)} {count:,}" for name, count in zip(names, counts, strict=True))
     return f"{plural(len(labels_N), 'picture')}: {classes}"
@@ -297,7 +297,7 @@ class LabelledPictures:
         """Return a line with each class and its count, and the remarks. No picture is opened."""
         if self.labels_N is None or not self.class_names:
             return list(self.remarks)
-        return [_classes_line(self.class_names, self.labels_N), *self.remarks]
+        return [describe_classes(self.class_names, self.labels_N), *self.remarks]
 
     def grouped(self, folder: Path) -> "LabelledPictures":
         """Find the days, objects or visits of picture files. What takes long is cached in `folder`."""
@@ -337,7 +337,7 @@ class LabelledPictures:
         """
         names = self.class_names or (classes if isinstance(classes, tuple) else ())
         stamps = b"".join(self.pictures.stamps())
-        return _state_of(names, stamps, self.labels_N, are_files=isinstance(self.pictures, StoredFiles))
+        return source_state(names, stamps, self.labels_N, are_files=isinstance(self.pictures, StoredFiles))
 
     def dataset(self, input_shape: Shape, classes: Classes, progress: Progress = ignore) -> Dataset:
         """Load all readable pictures, or as many as fit in memory.
@@ -360,7 +360,7 @@ class LabelledPictures:
         """
         names, labels_N = self.indexed(classes)
         colours = Colours()
-        reasons = self.pictures.unreadable(within_s, input_shape or _ANY_SHAPE, colours, progress)
+        reasons = self.pictures.unreadable(within_s, input_shape or ANY_SHAPE, colours, progress)
         self._require_one(len(self.pictures), reasons)
         labels_N = labels_N[~np.isin(np.arange(len(labels_N)), list(reasons))]
         no_pixels = np.empty((len(labels_N), 0, 0, 0), np.uint8)

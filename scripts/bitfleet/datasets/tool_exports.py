@@ -143,7 +143,7 @@ def uploaded_name(cell: str) -> str:
     return cell
 
 
-def choices_in(path: Path, cell: str) -> list[str]:
+def _choices_in(path: Path, cell: str) -> list[str]:
     """Return the labels in a cell, which may be a list in JSON. Raises DataError for bounding boxes."""
     if not cell.startswith(("{", "[")):
         return [cell]
@@ -167,7 +167,7 @@ def _chosen(path: Path, answer: object) -> list[str]:
 
 def labels_in(path: Path, cells: Sequence[str]) -> list[list[str]]:
     """Return the labels in each cell. A taxonomy's `mammal > fox` is `fox`, unless another branch has a fox too."""
-    labels = [choices_in(path, cell) for cell in cells]
+    labels = [_choices_in(path, cell) for cell in cells]
     if not any(cell.startswith(("{", "[")) for cell in cells):
         return labels
     branches = {name for cell, names in zip(cells, labels, strict=True) for name in names if _LEVEL not in cell}

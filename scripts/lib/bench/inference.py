@@ -40,7 +40,8 @@ from bitfleet.aggregator.jobs.pretrained.network import DEFAULT, load
 from bitfleet.export import ort
 from bitfleet.export.calibration import synthetic as scenes
 from bitfleet.export.calibration.calibrate import calibrated, stepped
-from bitfleet.export.passes import integer_numbers, to_onnx
+from bitfleet.export.graph import integer_numbers
+from bitfleet.export.passes import to_onnx
 from bitfleet.export.pictures import synthetic
 from bitfleet.export.weights import Weights
 from bitfleet.export.writer import attach_metadata

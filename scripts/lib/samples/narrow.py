@@ -4,7 +4,7 @@ from typing import Final
 
 from bitfleet.datasets import Dataset
 from bitfleet.export.arithmetic import UInt8
-from bitfleet.export.calibration import calibrated
+from bitfleet.export.calibration.calibrate import calibrated
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.model.architecture import PROFILE, Architecture, Kind, Tensors
 from bitfleet.protocol.model.initial import derive_profile, initial_tensors

@@ -214,10 +214,10 @@ def model(note: str, *, is_learned: bool = True, classes: str = '["cat", "fox"]'
     facts = {"architecture": "resnet18", "backbone": "1", "class_names": classes, "note": note}
     facts |= {"learned_accuracy": "{}"} if is_learned else {}
     entries = (
-        onnx_file._field(1, f"bitfleet.{key}".encode()) + onnx_file._field(2, value.encode())
+        onnx_file.encode_field(1, f"bitfleet.{key}".encode()) + onnx_file.encode_field(2, value.encode())
         for key, value in facts.items()
     )
-    return b"\x08\x0a" + b"".join(onnx_file._field(onnx_file._METADATA, entry) for entry in entries)
+    return b"\x08\x0a" + b"".join(onnx_file.encode_field(onnx_file.METADATA_FIELD, entry) for entry in entries)
 
 
 @pytest.mark.parametrize(

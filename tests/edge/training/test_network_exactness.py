@@ -11,7 +11,7 @@ from bitfleet.edge.training.engine.workspace import Workspace
 from bitfleet.edge.training.reference.network import Network
 from bitfleet.edge.training.reference.quantizers import step_of
 from bitfleet.edge.training.reference.trainer import MomentPool, StepSearch
-from bitfleet.export.passes import integer_numbers
+from bitfleet.export.graph import integer_numbers
 from bitfleet.export.reference import FloatNetwork, IntegerNetwork
 from bitfleet.protocol.costs.training_memory import layout
 from bitfleet.protocol.model.architecture import Architecture, Layer, Norm, Role, Tensors

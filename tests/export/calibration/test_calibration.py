@@ -9,8 +9,15 @@ import pytest
 import torch
 
 from bitfleet.edge.training.reference.trainer import best_log_step
-from bitfleet.export.calibration import calibrated, chosen
-from bitfleet.export.calibration.calibrate import SAMPLED_ACTIVATIONS, Moments, best_step, matched, measured
+from bitfleet.export.calibration.calibrate import (
+    SAMPLED_ACTIVATIONS,
+    Moments,
+    best_step,
+    calibrated,
+    chosen,
+    matched,
+    measured,
+)
 from bitfleet.export.calibration.walk import Walk
 from bitfleet.export.errors import ExportError
 from bitfleet.export.reference import FloatNetwork, IntegerNetwork

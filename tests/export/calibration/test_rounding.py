@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from bitfleet.export.calibration import calibrated
+from bitfleet.export.calibration.calibrate import calibrated
 from bitfleet.export.calibration.rounding import rounded, rounded_layer
 from bitfleet.export.reference import columns, patches
 from bitfleet.export.weights import Weights

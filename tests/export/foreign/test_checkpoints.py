@@ -22,7 +22,10 @@ from support.inputs.foreign_networks import Bottleneck, lively
 from torch import nn
 
 from bitfleet.export.errors import ExportError
-from bitfleet.export.foreign import Checkpoint, Preprocessing, adopt, read_checkpoint
+from bitfleet.export.foreign.adopt import adopt
+from bitfleet.export.foreign.checkpoint import read_checkpoint
+from bitfleet.export.foreign.found import Checkpoint
+from bitfleet.export.foreign.preprocess import Preprocessing
 from bitfleet.export.reference import FloatNetwork
 from bitfleet.export.weights import load_weights, weights_file
 from bitfleet.protocol.networks import resnet18

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from bitfleet.export.errors import ExportError
-from bitfleet.export.foreign import read_checkpoint
+from bitfleet.export.foreign.checkpoint import read_checkpoint
 
 
 class Shell:

@@ -10,8 +10,9 @@ from samples.foreign_resnet import DEVIATION, MEAN, logits, normalised
 from torch import nn
 
 from bitfleet.export.errors import ExportError
-from bitfleet.export.foreign import Preprocessing, adopt, read_checkpoint
-from bitfleet.export.foreign.preprocess import IMAGENET
+from bitfleet.export.foreign.adopt import adopt
+from bitfleet.export.foreign.checkpoint import read_checkpoint
+from bitfleet.export.foreign.preprocess import IMAGENET, Preprocessing
 from bitfleet.export.reference import FloatNetwork
 from bitfleet.protocol.model.architecture import INPUT, Kind, Layer
 

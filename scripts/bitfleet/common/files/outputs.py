@@ -38,7 +38,7 @@ _MAX_MODEL_BYTES: Final = 1 << 30
 """Far more than any model that bitfleet writes. A larger file is not read."""
 
 
-def keep_model(file: Path, read_new: Callable[[], bytes], notify: Notify, *, is_onnx: bool) -> None:
+def _keep_model(file: Path, read_new: Callable[[], bytes], notify: Notify, *, is_onnx: bool) -> None:
     """Copy a model that is about to be replaced. If the new file `is_onnx`, even another program's file is kept."""
     if not _has_content(file):
         return
@@ -55,7 +55,7 @@ def keep_model(file: Path, read_new: Callable[[], bytes], notify: Notify, *, is_
 
 
 @contextmanager
-def keeping_table(file: Path, notify: Notify) -> Iterator[None]:
+def _keeping_table(file: Path, notify: Notify) -> Iterator[None]:
     """The block writes a table. If somebody has typed or edited the one before it, that is kept for good."""
     unedited = _unedited_digests(file)
     for older in _copies_of(file) if unedited else ():
@@ -202,7 +202,7 @@ def open_output(
     Args:
         path: the file, in a folder that exists.
         form: its format, if the user chose the name's ending.
-        notify: is told where an earlier model or an edited table is kept (`common.files.outputs`).
+        notify: is told where an earlier model or an edited table is kept.
         mode: the most that the file may allow. Within that, it follows the umask, or the file that it replaces.
         streamed: write in place, so that what is flushed can be read immediately, and survives an error.
         lasting: wait until the file is on the disk.
@@ -218,7 +218,7 @@ def open_output(
         return
     target = _target_of(path, form)
     form = form or _BY_ENDING.get(path.suffix.lower())
-    with keeping_table(target, notify) if form is CSV else nullcontext():
+    with _keeping_table(target, notify) if form is CSV else nullcontext():
         if streamed:
             with in_place(target, mode) as file:
                 file.truncate(0)
@@ -227,7 +227,7 @@ def open_output(
         with replacing(target, mode, lasting=lasting) as replacement:
             yield replacement.file
             if keeps_earlier and form is not CSV:
-                keep_model(target, replacement.read, notify, is_onnx=form is ONNX)
+                _keep_model(target, replacement.read, notify, is_onnx=form is ONNX)
             replacement.commit()
 
 

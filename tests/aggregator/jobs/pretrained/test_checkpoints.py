@@ -19,7 +19,7 @@ from bitfleet.aggregator.jobs.pretrained.network import is_checkpoint, load
 from bitfleet.export.card_facts import PRETRAINED_LICENCE
 from bitfleet.export.commands.weights import adopt_checkpoint
 from bitfleet.export.errors import ExportError
-from bitfleet.export.foreign import read_checkpoint
+from bitfleet.export.foreign.checkpoint import read_checkpoint
 from bitfleet.export.reference import FloatNetwork
 from bitfleet.protocol.networks import PRETRAINED
 
