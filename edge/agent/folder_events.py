@@ -1,4 +1,4 @@
-"""Hear of changes in the picture folder from the kernel. Shares send no events, so agents also scan on a timer."""
+"""Watches the picture folder. The kernel reports changes, except on shares, so agents also scan on a timer."""
 
 import errno
 import logging
@@ -8,13 +8,29 @@ import select
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from math import ceil, inf
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.datasets.class_folders import LABEL_FILES, PICTURES, is_picture, is_unlabelled, is_visible
+from bitfleet.common.memory import release_memory
+from bitfleet.common.number_formats import plural
+from bitfleet.common.spelling import spell
+from bitfleet.datasets.class_folders import (
+    LABEL_FILES,
+    PICTURES,
+    is_picture,
+    is_unlabelled,
+    is_visible,
+)
+from bitfleet.edge.agent import scan_pace
+from bitfleet.edge.agent.context import AgentContext
+from bitfleet.edge.agent.pictures import OwnPictures, Scan
+from bitfleet.edge.agent.scan_pace import SETTLE_S, UNSETTLED_S, Outcome, Pace
+from bitfleet.edge.camera import status
 
 try:
     from inotify_simple import INotify, flags
@@ -25,12 +41,12 @@ log = logging.getLogger(__name__)
 
 QUICK_S: Final = 0.1
 """A change that is over within this time is reported after as long again."""
-SETTLE_S: Final = 1.0
-"""The pause that ends a longer series of changes, so that a long copy makes one version."""
 STALLED_S: Final = 30.0
 """The same while a picture is open for writing."""
 MOST_FOLDERS: Final = 2000
 """Small boards allow 8,192 watches for all programs together. Scans find the changes in further folders."""
+CAMERA_EVERY_S: Final = 1.0
+NOT_RUNNING: Final = f"'{spell('camera')}' is not running"
 _MOST_NAMES: Final = 2000
 """Beyond this many changed files, only their folder is reported."""
 _PARTIAL_PICTURE: Final = re.compile(rf"({'|'.join(map(re.escape, PICTURES))})[.~]", re.IGNORECASE)
@@ -183,3 +199,150 @@ def _subfolders(folder: str) -> list[str]:
 
 def _is_watched(folder: str) -> bool:
     return is_visible(folder) and not is_unlabelled(folder)
+
+
+class FolderWatch:
+    """Recounts and announces the device's pictures when they change. Runs in the agent's thread."""
+
+    def __init__(
+        self, context: AgentContext, pictures: OwnPictures, monotonic: Callable[[], float], *, once: bool = False
+    ) -> None:
+        self.saves_energy = False
+        self._camera_may_exit = once
+        self._context = context
+        self._device = context.device
+        self._pictures = pictures
+        self._monotonic = monotonic
+        self._pace = scan_pace.after_pause(Pace(inf), monotonic())
+        self._began_s = monotonic()
+        self._measured = pictures.measured
+        self._unsettled: tuple[bytes, float] | None = None
+        """A state that was found but not announced yet, and when changes began."""
+        self._camera_due_s = self._camera_heard_s = monotonic()
+        self._camera_written_at = 0.0
+        self._events: FolderEvents | None = None
+        self._settled_events: int | None = None
+        """The number of events when they last stopped, if no scan has begun since."""
+        self._scanned_events: int | None = None
+        """The number of events that the latest scan covers, if it began after they had stopped."""
+        self._fleet_classes = pictures.fleet_classes
+        self._has_asked_for_timing = False
+        self._changed: set[Path] | None = None
+        """The pictures that events have named, if an update is due."""
+
+    @contextmanager
+    def listening(self) -> Iterator[None]:
+        """During the block, scan as soon as the file system reports a change."""
+        with ExitStack() as stack:
+            if (data := self._device.config.data) is not None:
+                self._events = FolderEvents(data, lambda count: self._context.post(partial(self._on_events, count)))
+                stack.callback(self._events.close)
+                self._events.start()
+            yield
+
+    def _on_events(self, count: int) -> None:
+        """Look at the changed pictures immediately. Any other change takes a scan, for which time must be left."""
+        changed = self._events.take_changes() if self._events else set()
+        if self._pictures.camera is not None:  # it reports its labels
+            return
+        self._settled_events = count
+        pictures = set(filter(self._pictures.can_update, changed))
+        if pictures or (self._unsettled and not changed):
+            self._changed = pictures.union(self._changed or ())
+        if len(pictures) < len(changed):
+            self._pace = scan_pace.after_event(self._pace, saves_energy=self.saves_energy)
+
+    def look(self) -> None:
+        """Start a scan if one is due, and act on its result or its absence."""
+        if self._monotonic() >= self._camera_due_s:
+            self._look_at_camera(self._monotonic())
+        scan = self._pictures.scan
+        now_s = self._monotonic()
+        if scan is None:
+            self._start_if_due(now_s)
+        elif scan.done():
+            if scan.exception() is not None:  # `take_scan` raises it
+                self._pace = scan_pace.after_pause(self._pace, now_s)
+            self._on_found(self._pictures.take_scan())
+            if self._changed is not None or self._pace.due_s <= now_s:
+                self._context.post(partial(self.look))
+        elif self._measured != self._pictures.measured:
+            self._measured = self._pictures.measured
+            self._began_s = now_s
+        elif scan_pace.hangs(self._pace, now_s - self._began_s) and self._pictures.keep_hanging():
+            self._context.announce()
+
+    def _start_if_due(self, now_s: float) -> None:
+        if self._pictures.fleet_classes != self._fleet_classes:  # they decide how folders are read
+            self._fleet_classes = self._pictures.fleet_classes
+            self._pace = scan_pace.when_affordable(self._pace, saves_energy=self.saves_energy)
+        if self._pictures.needs_first_timing and not self._has_asked_for_timing:
+            self._has_asked_for_timing = True
+            self._pace = replace(self._pace, due_s=-inf)
+        if self._device.config.data is not None and now_s >= self._pace.due_s:
+            self._start_scan(now_s)
+        elif self._changed is not None:
+            self._start(now_s, self._changed)
+
+    def _start_scan(self, now_s: float) -> None:
+        self._pace = scan_pace.during_scan(self._pace)
+        self._start(now_s, None)
+
+    def _start(self, now_s: float, changed: Collection[Path] | None) -> None:
+        self._began_s = now_s
+        self._measured = self._pictures.measured
+        self._changed = None
+        self._scanned_events = self._settled_events
+        if not self._pace.has_event:  # otherwise the scan that waits needs it too
+            self._settled_events = None
+        self._pictures.start_scan(changed).add_done_callback(lambda _: self._context.post(partial(self.look)))
+
+    def _look_at_camera(self, now_s: float) -> None:
+        """Pass on the camera's status, and scan as soon as the owner has labelled pictures."""
+        folder = self._device.config.state_dir
+        before = self._pictures.camera
+        camera = status.read(folder)
+        written_at = status.written_at(folder)
+        if camera is None and self._device.config.camera is not None:
+            camera = status.Status("")
+        if written_at != self._camera_written_at:
+            self._camera_written_at = written_at
+            self._camera_heard_s = now_s
+        if camera and now_s - self._camera_heard_s > status.STALE_S and not self._camera_may_exit:
+            camera = replace(camera, problem=NOT_RUNNING)
+        if camera and (before is None or camera.label_changes != before.label_changes):
+            self._pace = replace(self._pace, due_s=-inf)
+        self._camera_due_s = now_s + CAMERA_EVERY_S
+        self._context.reporter.unlabelled = camera.waiting if camera else 0
+        if self._pictures.keep_camera(camera):
+            self._context.announce()
+
+    def _on_found(self, found: Scan) -> None:
+        now_s = self._monotonic()
+        was_unsettled = self._unsettled is not None
+        is_settled = self._is_settled(found, now_s)
+        is_new = self._pictures.is_new(found)
+        if self._events is not None and is_settled and is_new and self._scanned_events is None:
+            self._events.start()
+        if is_settled and self._pictures.keep(found):
+            has = plural(found.samples, "picture")
+            log.info("device %s: has %s to learn from now", self._device.name, has)
+            self._context.announce()
+            if not found.is_update:
+                release_memory()
+        if not found.is_update:
+            since_s = self._unsettled[1] if self._unsettled else None
+            outcome = Outcome(found.took_s, is_new, bool(found.state), was_unsettled, since_s)
+            self._pace = scan_pace.after_scan(self._pace, outcome, now_s, saves_energy=self.saves_energy)
+
+    def _is_settled(self, found: Scan, now_s: float) -> bool:
+        """A camera waits for a pause in labelling itself. Without events, a second scan has to find the same."""
+        before, since_s = self._unsettled or (None, now_s)
+        events = self._events
+        has_stopped = found.state == before
+        if events is not None:
+            has_stopped = (has_stopped and not events.is_copying) or events.count == self._scanned_events
+        is_settled = not self._pictures.is_new(found) or self._pictures.camera is not None
+        is_settled = is_settled or has_stopped or now_s - since_s >= UNSETTLED_S
+        self._unsettled = None if is_settled else (found.state, since_s)
+        return is_settled

@@ -27,12 +27,12 @@ from bitfleet.edge.agent.birth import describe
 from bitfleet.edge.agent.classes import awaited, learn, open_question
 from bitfleet.edge.agent.context import AgentContext, Finished
 from bitfleet.edge.agent.evaluation import Evaluator
+from bitfleet.edge.agent.folder_events import FolderWatch
 from bitfleet.edge.agent.gates import first_closed
 from bitfleet.edge.agent.local_update import Trained
 from bitfleet.edge.agent.mask_sums import MaskSums
 from bitfleet.edge.agent.model_update import ModelUpdate
 from bitfleet.edge.agent.offers import has_valid_names
-from bitfleet.edge.agent.pictures import FolderWatch
 from bitfleet.edge.agent.policy import Demand, demand_of
 from bitfleet.edge.agent.power import Activity, WakeSession
 from bitfleet.edge.agent.scheduler import Scheduler

@@ -5,9 +5,9 @@ from math import inf
 from statistics import median_low
 from typing import Final
 
-from bitfleet.edge.agent.folder_events import SETTLE_S
-
 LOOK_EVERY_S: Final = 3.0
+SETTLE_S: Final = 1.0
+"""The pause that ends a longer series of changes, so that a long copy makes one version."""
 UNSETTLED_S: Final = 60.0
 """Pictures that keep changing are announced this often."""
 MOST_FALSE_ALARMS: Final = 3

@@ -30,9 +30,10 @@ from bitfleet.edge.inference.kernel_choice import chosen_session, has_agents_ker
 from bitfleet.edge.inference.providers import ProviderFailed, selected
 from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path
 from bitfleet.edge.inference.session import Opener, session_of
+from bitfleet.edge.measure.assessment import entries_of
 from bitfleet.edge.measure.compare import between, caveats, within
 from bitfleet.edge.measure.document import Document, Limits, Plan, read_document, write_document
-from bitfleet.edge.measure.history import Entry, entries_of, remember
+from bitfleet.edge.measure.history import Entry, remember
 from bitfleet.edge.measure.ladder import Ladder, NoLadder, ladder_of_fleet
 from bitfleet.edge.measure.meters.base import Description, Meter
 from bitfleet.edge.measure.meters.choose import open_meter
@@ -49,12 +50,13 @@ from bitfleet.edge.measure.subject import (
     ForeignFile,
     MeasureError,
     ModelFile,
+    OnProvider,
     Subject,
     TrainingStep,
     is_foreign,
     models_in,
 )
-from bitfleet.edge.measure.trial import OnProvider, Trial
+from bitfleet.edge.measure.trial import Trial
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.permissions import Access, require_access

@@ -7,18 +7,24 @@ from functools import cache, partial
 from math import ceil, floor, inf
 from pathlib import Path
 
+from bitfleet.edge.inference.kernel_choice import describe_machine
 from bitfleet.edge.measure.document import Document, Limits, Measured
+from bitfleet.edge.measure.history import Entry
 from bitfleet.edge.measure.ladder import Ladder
+from bitfleet.edge.measure.meters.base import Coverage
 from bitfleet.edge.measure.per_call import CallEnergy, Latency
 from bitfleet.edge.measure.pictures import picture_files, time_reading
 from bitfleet.edge.measure.subject import Kind
 from bitfleet.edge.system.board import work_mj
 from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.protocol.costs import limits as limits_module
+from bitfleet.protocol.costs.backends import CPU
 from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.day import Day, Part
 from bitfleet.protocol.costs.limits import ENERGY, LATENCY
 from bitfleet.protocol.costs.picture_price import READING_DOMINATES
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.operators.provenance import FOREIGN
 from bitfleet.protocol.wire.messages import EnergySource
 
 # --- What the table and the plot say about a row besides its figures ---
@@ -227,3 +233,36 @@ def _described(subject: Measured, limits: Limits) -> str:
     if subject.facts.accuracy is not None:
         figures.append(f"{subject.facts.accuracy:.0%} accuracy")
     return f"{_name(subject)}: {', '.join(figures)}"
+
+
+# --- What the agent reports to the aggregator ---
+
+
+def entries_of(document: Document, threads: int = 1, *, after_pause: bool = False) -> Iterator[Entry]:
+    """Yield the results that match how the agent runs models: batch size 1 on `threads` threads.
+
+    Energy is modelled if the meter could not resolve a call. If a model was measured twice, the first result is used.
+    A device with a latency limit reports its latency `after_pause`.
+    """
+    seen = set()
+    for subject in map(as_judged, document.subjects):
+        facts = subject.facts
+        latency = subject.latency
+        if facts.kind is not Kind.INFERENCE or facts.batch != 1 or document.plan.threads != threads or latency is None:
+            continue
+        if (facts.architecture, facts.precision) in seen or facts.provider != CPU:
+            continue
+        if facts.architecture.startswith(FOREIGN) or (facts.rung == str(FP32) and not facts.in_use):
+            continue
+        seen.add((facts.architecture, facts.precision))
+        energy_mj, source = _energy(subject, latency, document.meter.coverage)
+        latency_ms = occasional_ms(subject) if after_pause else latency.p50_ms
+        entry = Entry(document.when, facts.architecture, facts.precision, latency_ms, energy_mj, source)
+        yield replace(entry, threads=threads, rung=facts.rung, machine=describe_machine())
+
+
+def _energy(subject: Measured, latency: Latency, coverage: Coverage) -> tuple[float, EnergySource]:
+    energy = subject.energy
+    if energy is None or energy.net_mj is None or energy.net_mj < 0:
+        return latency.modelled_mj, EnergySource.MODELLED
+    return coverage.board_mj(energy.net_mj, 0.0), energy.source

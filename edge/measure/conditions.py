@@ -21,7 +21,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-from bitfleet.edge.measure.meters.base import ADDED_LATER
+from bitfleet.edge.measure.plain import ADDED_LATER
 from bitfleet.edge.measure.quick import cpu_limit
 from bitfleet.edge.system.binaries import installed_version
 from bitfleet.edge.system.board import board_name, read_optional, read_temperature_c

@@ -12,7 +12,7 @@ moment loses the history, which a new measurement restores.
 import json
 import os
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
@@ -22,19 +22,12 @@ from typing import Final
 
 from bitfleet.common.os_errors import naming
 from bitfleet.edge.inference.kernel_choice import describe_machine
-from bitfleet.edge.measure.assessment import as_judged, occasional_ms
-from bitfleet.edge.measure.document import Document, Measured, from_plain
-from bitfleet.edge.measure.meters.base import ADDED_LATER, Coverage
-from bitfleet.edge.measure.per_call import Latency
-from bitfleet.edge.measure.subject import Kind
+from bitfleet.edge.measure.plain import ADDED_LATER, from_plain
 from bitfleet.edge.storage import permissions
 from bitfleet.edge.storage.permissions import HISTORY_FILE
-from bitfleet.protocol.costs.backends import CPU
 from bitfleet.protocol.costs.cost_model import at_any_size
 from bitfleet.protocol.costs.picture_price import scale_timing
 from bitfleet.protocol.errors import ProtocolError
-from bitfleet.protocol.model.precision import FP32
-from bitfleet.protocol.operators.provenance import FOREIGN
 from bitfleet.protocol.wire.messages import Cost, EnergySource
 from bitfleet.protocol.wire.schema import to_map
 
@@ -73,29 +66,6 @@ class Entry:
 class _File:
     schema: str
     entries: tuple[Entry, ...]
-
-
-def entries_of(document: Document, threads: int = 1, *, after_pause: bool = False) -> Iterator[Entry]:
-    """Yield the results that match how the agent runs models: batch size 1 on `threads` threads.
-
-    Energy is modelled if the meter could not resolve a call. If a model was measured twice, the first result is used.
-    A device with a latency limit reports its latency `after_pause`.
-    """
-    seen = set()
-    for subject in map(as_judged, document.subjects):
-        facts = subject.facts
-        latency = subject.latency
-        if facts.kind is not Kind.INFERENCE or facts.batch != 1 or document.plan.threads != threads or latency is None:
-            continue
-        if (facts.architecture, facts.precision) in seen or facts.provider != CPU:
-            continue
-        if facts.architecture.startswith(FOREIGN) or (facts.rung == str(FP32) and not facts.in_use):
-            continue
-        seen.add((facts.architecture, facts.precision))
-        energy_mj, source = _energy(subject, latency, document.meter.coverage)
-        latency_ms = occasional_ms(subject) if after_pause else latency.p50_ms
-        entry = Entry(document.when, facts.architecture, facts.precision, latency_ms, energy_mj, source)
-        yield replace(entry, threads=threads, rung=facts.rung, machine=describe_machine())
 
 
 def why_implausible(entry: Entry, past: Sequence[Entry]) -> str:
@@ -182,13 +152,6 @@ def _is_later(when: str, timed_at: float) -> bool:
     with suppress(ValueError):
         return timed_at < datetime.fromisoformat(when).timestamp() <= time.time() or not timed_at
     return not timed_at
-
-
-def _energy(subject: Measured, latency: Latency, coverage: Coverage) -> tuple[float, EnergySource]:
-    energy = subject.energy
-    if energy is None or energy.net_mj is None or energy.net_mj < 0:
-        return latency.modelled_mj, EnergySource.MODELLED
-    return coverage.board_mj(energy.net_mj, 0.0), energy.source
 
 
 def _odd(name: str, unit: str, found: float, known: Sequence[float]) -> str:

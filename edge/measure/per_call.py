@@ -13,8 +13,9 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.edge.measure.meters.base import ADDED_LATER, Accuracy, Description
+from bitfleet.edge.measure.meters.base import Accuracy, Description
 from bitfleet.edge.measure.meters.power import Power, load_of, power_of, seconds_for
+from bitfleet.edge.measure.plain import ADDED_LATER
 from bitfleet.edge.measure.subject import Subject
 from bitfleet.edge.system.board import processor, work_mj
 from bitfleet.edge.system.stopwatch import MS_PER_S, NS_PER_MS, Calls

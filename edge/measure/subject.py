@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.edge.inference.models import read_models
+from bitfleet.edge.inference.providers import ProviderFailed
 from bitfleet.edge.inference.session import (
     INPUT_NAME,
     OUTPUT_NAME,
@@ -29,9 +30,10 @@ from bitfleet.edge.inference.session import (
     session_at,
     session_of,
 )
-from bitfleet.edge.measure.meters.base import ADDED_LATER
 from bitfleet.edge.measure.pictures import batches_of, pictures_or_noise
-from bitfleet.edge.system.stopwatch import NS_PER_MS, Calls, repeat
+from bitfleet.edge.measure.plain import ADDED_LATER
+from bitfleet.edge.measure.trial import Trial
+from bitfleet.edge.system.stopwatch import MS_PER_S, NS_PER_MS, Calls, repeat
 from bitfleet.edge.training.process import TRAINABLE, TrainerChild
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.protocol import networks
@@ -272,6 +274,29 @@ class TrainingStep:
         if answer["event"] == "error":
             raise MeasureError(f"{self.facts.label}: {answer['message']}")
         return answer
+
+
+class OnProvider:
+    """A `Subject` for a trial that has begun, which took from `began_s` until now."""
+
+    def __init__(self, trial: Trial, facts: Facts, began_s: float) -> None:
+        self._trial = trial
+        self.facts = facts
+        self.load_ms = (time.monotonic() - began_s) * MS_PER_S
+        self.first_call_ms = 0.0
+
+    def __enter__(self) -> Self:
+        self.first_call_ms = self.run(0, 1).p50_ms
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._trial.close()
+
+    def run(self, for_s: float, at_least: int) -> Calls:
+        try:
+            return self._trial.run(for_s, at_least)
+        except ProviderFailed as error:
+            raise MeasureError(f"{self.facts.label}: {error}") from error
 
 
 # --- Other programs' models ---

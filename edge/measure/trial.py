@@ -14,7 +14,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from tempfile import TemporaryFile
 from threading import Event
-from typing import Any, Final, Self
+from typing import Any, Final
 
 import numpy as np
 
@@ -22,8 +22,7 @@ from bitfleet.datasets import DataError
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.inference.providers import NO_DEVICE, TOLERANCE, WRONG_ANSWERS, Engine, ProviderFailed, clause_of
 from bitfleet.edge.inference.session import INPUT_NAME, Pictures
-from bitfleet.edge.measure.subject import Facts, MeasureError
-from bitfleet.edge.system.stopwatch import MS_PER_S, Calls, repeat
+from bitfleet.edge.system.stopwatch import Calls, repeat
 from bitfleet.edge.training.process import TrainerChild
 from bitfleet.edge.training.task import TrainerError, start_child
 
@@ -64,29 +63,6 @@ class Trial:
             ended, _, tail = str(error).replace("the trainer", "its process", 1).partition(": ")
             raise ProviderFailed(": ".join([ended, *tail.splitlines()[-1:]])) from error
         raise ProviderFailed("its test run did not finish in time")
-
-
-class OnProvider:
-    """A `Subject` for a trial that has begun, which took from `began_s` until now."""
-
-    def __init__(self, trial: Trial, facts: Facts, began_s: float) -> None:
-        self._trial = trial
-        self.facts = facts
-        self.load_ms = (time.monotonic() - began_s) * MS_PER_S
-        self.first_call_ms = 0.0
-
-    def __enter__(self) -> Self:
-        self.first_call_ms = self.run(0, 1).p50_ms
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._trial.close()
-
-    def run(self, for_s: float, at_least: int) -> Calls:
-        try:
-            return self._trial.run(for_s, at_least)
-        except ProviderFailed as error:
-            raise MeasureError(f"{self.facts.label}: {error}") from error
 
 
 # --- The child process ---

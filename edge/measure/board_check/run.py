@@ -33,8 +33,8 @@ from bitfleet.edge.measure.board_check.parts import (
 )
 from bitfleet.edge.measure.board_check.synthetic import RUNGS
 from bitfleet.edge.measure.conditions import Conditions, conditions, moment
-from bitfleet.edge.measure.document import from_plain
 from bitfleet.edge.measure.meters.choose import NONE
+from bitfleet.edge.measure.plain import from_plain
 from bitfleet.edge.measure.quick import PictureCost
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.settings.config import Config

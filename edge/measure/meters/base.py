@@ -4,10 +4,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Protocol, Self
 
+from bitfleet.edge.measure.plain import ADDED_LATER
 from bitfleet.protocol.wire.messages import EnergySource
 
-ADDED_LATER: Final = {"optional": True}
-"""Marks a field that older files of measurements lack."""
 _REGULATOR_GAIN: Final = 1.145
 _UNREGULATED_MW: Final = 588.0
 """A fit of an external meter to the power chip of a Raspberry Pi 5 (github.com/jfikar/RPi5-power)."""

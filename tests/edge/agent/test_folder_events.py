@@ -15,7 +15,8 @@ from support.servers.mqtt_client import eventually
 
 from bitfleet.datasets import source
 from bitfleet.edge.agent import folder_events
-from bitfleet.edge.agent.pictures import FolderWatch, OwnPictures
+from bitfleet.edge.agent.folder_events import FolderWatch
+from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.agent.scan_pace import LOOK_EVERY_S
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal

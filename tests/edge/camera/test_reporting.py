@@ -7,7 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from bitfleet.edge.agent.pictures import NOT_RUNNING, FolderWatch, OwnPictures
+from bitfleet.edge.agent.folder_events import NOT_RUNNING, FolderWatch
+from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.camera import status
 from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.storage.journal import Journal

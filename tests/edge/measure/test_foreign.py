@@ -14,8 +14,8 @@ import bitfleet
 from bitfleet.edge.commands.measuring import subjects_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.measure.assessment import entries_of
 from bitfleet.edge.measure.document import Plan
-from bitfleet.edge.measure.history import entries_of
 from bitfleet.edge.measure.meters.base import ModelledMeter
 from bitfleet.edge.measure.report import summary
 from bitfleet.edge.measure.run import measure

@@ -10,8 +10,9 @@ from support.commands.edge_support import SPEC
 from support.inputs.measure_support import document, measured
 
 from bitfleet.edge.inference.kernel_choice import describe_machine
+from bitfleet.edge.measure.assessment import entries_of
 from bitfleet.edge.measure.document import Plan
-from bitfleet.edge.measure.history import KEPT, Entry, costs_for_birth, entries_of, read_history, remember
+from bitfleet.edge.measure.history import KEPT, Entry, costs_for_birth, read_history, remember
 from bitfleet.edge.measure.per_call import CallEnergy
 from bitfleet.edge.measure.subject import Kind
 from bitfleet.edge.storage.permissions import HISTORY_FILE

@@ -12,9 +12,9 @@ from support.inputs.measure_support import closed_schema, document, measured
 from bitfleet.common.terminal import console
 from bitfleet.edge.commands.measuring import WithoutFleet, is_exact_model, ladder_rows
 from bitfleet.edge.inference.runtime import NoModel, Runtime
-from bitfleet.edge.measure.assessment import Mark, marks_of
+from bitfleet.edge.measure.assessment import Mark, entries_of, marks_of
 from bitfleet.edge.measure.document import Limits
-from bitfleet.edge.measure.history import costs_for_birth, entries_of, remember
+from bitfleet.edge.measure.history import costs_for_birth, remember
 from bitfleet.edge.measure.ladder import NoLadder, file_of
 from bitfleet.edge.measure.plot import write_plot
 from bitfleet.edge.measure.report import summary, table

@@ -15,9 +15,8 @@ from support.inputs.measure_support import closed_schema, document, measured
 from support.servers.mqtt_client import eventually
 
 from bitfleet.common import terminal
-from bitfleet.edge.measure.assessment import Mark, marks_of, with_reading
+from bitfleet.edge.measure.assessment import Mark, entries_of, marks_of, with_reading
 from bitfleet.edge.measure.document import Limits, read_document, write_document
-from bitfleet.edge.measure.history import entries_of
 from bitfleet.edge.measure.ladder import Ladder, ladder_of_listing
 from bitfleet.edge.measure.pictures import pictures_for
 from bitfleet.edge.measure.report import summary
