@@ -156,22 +156,19 @@ class AgentUpdate:
     Once `armed` is set, `stop` ends this agent and the launcher starts the new one.
     """
 
-    def __init__(
-        self, context: AgentContext, updater: Updater, stop: Callable[[], None], monotonic: Callable[[], float]
-    ) -> None:
+    def __init__(self, context: AgentContext, updater: Updater, stop: Callable[[], None]) -> None:
         self._context = context
         self._stop = stop
-        self._monotonic = monotonic
         self._device = context.device.name
         self._updater = updater
         self._wanted: AgentOffer | None = None
-        self._due_s = monotonic()
+        self._due_s = time.monotonic()
         self.armed = False
 
     def on_offer(self, offer: AgentOffer) -> None:
         """Remember the newest offer, unless that agent is already running or has failed on this device."""
         if self._updater.wants(offer):
-            self._wanted, self._due_s = offer, self._monotonic()
+            self._wanted, self._due_s = offer, time.monotonic()
 
     def on_contact(self) -> None:
         """End the trial of a new agent. It has reached the aggregator, so it can be replaced again."""
@@ -184,9 +181,7 @@ class AgentUpdate:
     def ready(self) -> bool:
         """Whether an agent can be installed now. There is no free slot during a trial."""
         slots = self._updater.slots
-        return (
-            self._wanted is not None and self._monotonic() >= self._due_s and slots is not None and not slots.on_trial
-        )
+        return self._wanted is not None and time.monotonic() >= self._due_s and slots is not None and not slots.on_trial
 
     def start(self) -> None:
         """Download and test the offered agent. The worker must be free, and the agent idle or in safe mode."""
@@ -202,7 +197,7 @@ class AgentUpdate:
         try:
             future.result()
         except DownloadError as error:
-            self._wanted, self._due_s = self._wanted or offer, self._monotonic() + RETRY_S
+            self._wanted, self._due_s = self._wanted or offer, time.monotonic() + RETRY_S
             self._report_failure(error)
         except (BundleRejected, OSError) as error:
             self._report_failure(error)

@@ -9,6 +9,7 @@ If the memory is too small for both, the trainer also swaps out for other work (
 
 import logging
 import random
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -53,18 +54,10 @@ log = logging.getLogger(__name__)
 
 
 class BackgroundTraining:
-    """Carries out the offer with `background`, and uploads its update. `clock` is only used across restarts."""
+    """Carries out the offer with `background`, and uploads its update."""
 
     def __init__(
-        self,
-        context: AgentContext,
-        work: Work,
-        models: Models,
-        health: Health,
-        locator: Locator,
-        rng: random.Random,
-        clock: Callable[[], float],
-        monotonic: Callable[[], float],
+        self, context: AgentContext, work: Work, models: Models, health: Health, locator: Locator, rng: random.Random
     ) -> None:
         assert isinstance(work.meter, PausableMeter)
         self._context = context
@@ -74,15 +67,13 @@ class BackgroundTraining:
         self._meter = work.meter
         self._models = models
         self._health = health
-        self._clock = clock
-        self._monotonic = monotonic
         self._lane = BackgroundLane(context)
-        self._turns = Turns(monotonic())
+        self._turns = Turns(time.monotonic())
         self._memory_turn = MemoryTurn()
         self._paused_limit_bytes: int | None = None
         """What the trainer may keep beside other work. None if there is enough memory for both."""
         self._can_run = False
-        self._progress_log = ProgressLog(log.info, monotonic)
+        self._progress_log = ProgressLog(log.info, time.monotonic)
         self._running: Offer | None = None
         self._is_stopping = False
         self._keeps_trainer = False
@@ -93,7 +84,7 @@ class BackgroundTraining:
         self._course = Course.GO_ON
         self._due_s = 0.0
         task = self._journal.record.training
-        if task is not None and not can_resume(context.device, task, clock()):
+        if task is not None and not can_resume(context.device, task, time.time()):
             self._journal.note(training=None)
         elif task is not None:
             self._begin_run(task)
@@ -111,7 +102,7 @@ class BackgroundTraining:
     @property
     def leaves_memory(self) -> bool:
         """Whether there is memory to start other work."""
-        return not self._takes_turns or self._memory_turn.admits_work(self._state, self._monotonic())
+        return not self._takes_turns or self._memory_turn.admits_work(self._state, time.monotonic())
 
     @property
     def needs_all_memory(self) -> bool:
@@ -139,8 +130,8 @@ class BackgroundTraining:
             case Admission.RESEND:
                 self.uploader.retry_now()
             case Admission.RENEW:
-                self._journal.change(training=Task(offer, self._clock()))
-                self._due_s = self._monotonic() + offer.deadline_s
+                self._journal.change(training=Task(offer, time.time()))
+                self._due_s = time.monotonic() + offer.deadline_s
                 if self._run is not None:
                     self._run = replace(self._run, offer=replace(self._run.offer, may_wait=offer.may_wait))
             case Admission.GATED if closed:
@@ -175,7 +166,7 @@ class BackgroundTraining:
             self._memory_turn = MemoryTurn()
             return
         before = self._memory_turn
-        self._memory_turn = before.after(find_claim(), self._state, self._monotonic())
+        self._memory_turn = before.after(find_claim(), self._state, time.monotonic())
         if self.is_running and before.is_for_training and not self._memory_turn.is_for_training:
             log.info("device %s: pauses its training, because other work needs the memory", self._device)
 
@@ -221,13 +212,13 @@ class BackgroundTraining:
             return
         if offer.precision != self._journal.record.precision:
             self._context.link.listen(offer.precision)
-        self._journal.change(training=Task(offer, self._clock()), precision=offer.precision)
-        self._begin_run(Task(offer, self._clock()))
+        self._journal.change(training=Task(offer, time.time()), precision=offer.precision)
+        self._begin_run(Task(offer, time.time()))
 
     def _begin_run(self, task: Task) -> None:
         self._run = Run(task.offer, self._health.budgeting.energy.training_j_per_day)
         self._course = Course.GO_ON
-        self._due_s = self._monotonic() + task.left_s(self._clock())
+        self._due_s = time.monotonic() + task.left_s(time.time())
         with suppress(ProtocolError):  # a task from before a restart may need a plug-in that is gone, and then fails
             config = self._context.device.config
             self._paused_limit_bytes = paused_trainer_limit_bytes(config, task.offer, self._journal.record.samples)
@@ -244,7 +235,7 @@ class BackgroundTraining:
             self._course = Course.GO_ON
             return
         progress = reporter.training_progress if has_started else 0.0
-        run = replace(self._run, progress=progress, left_s=self._due_s - self._monotonic())
+        run = replace(self._run, progress=progress, left_s=self._due_s - time.monotonic())
         self._course = steer(run, self._health.budgeting.energy)
         self._run = steered(run, self._course)
         if self._course is Course.HOLD:
@@ -275,7 +266,7 @@ class BackgroundTraining:
         if self._course is Course.FINISH:
             self._work.trainer.finish_early()
         is_held = self._course is Course.HOLD or self._must_yield_memory
-        self._turns = self._turns.after(demand, self._monotonic())
+        self._turns = self._turns.after(demand, time.monotonic())
         self._work.trainer.set_paused(paused=is_held or self._turns.is_paused)
         self._meter.set_paused(paused=is_held or demand is not Demand.NOTHING)  # other work accounts for the board
         if self._must_yield_memory:

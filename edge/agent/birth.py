@@ -8,6 +8,7 @@ from typing import Any
 
 import msgpack
 
+from bitfleet.common.installation import installed_version
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.datasets.stored_folds import ASSUMED_FOLDS_FILE
 from bitfleet.edge.agent.assembly import AgentParts
@@ -18,7 +19,7 @@ from bitfleet.edge.agent.memory_plan import agent_memory_bytes
 from bitfleet.edge.camera import status
 from bitfleet.edge.measure.meters.base import Accuracy
 from bitfleet.edge.settings.config import Config
-from bitfleet.edge.system.binaries import cost_of_missing_kernels, installed_version
+from bitfleet.edge.system.binaries import cost_of_missing_kernels, onnxruntime_version
 from bitfleet.edge.system.board import processor
 from bitfleet.edge.system.budget import above_idle_j, read_offered
 from bitfleet.edge.training.process import TRAINABLE, can_train, has_engine
@@ -168,13 +169,13 @@ def abilities() -> dict[str, Any]:
     tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_payloads.MASKED_SUMS, rungs.CAPABILITY, STORED
     known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES, architecture.LEVELS_CAPABILITY
     return {
-        "version": installed_version("bitfleet"),
+        "version": installed_version(),
         "processor": processor()[:128],
         "cores": os.cpu_count() or 1,
         "memory_bytes": usable_memory_bytes(),
         "codecs": (*known, *tasks, model_labelled.CAPABILITY, flips.CAPABILITY, VALIDATION_ACCURACY, *training),
         "precisions": TRAINABLE,
-        "kernels": kernels(installed_version("onnxruntime")),
+        "kernels": kernels(onnxruntime_version()),
     }
 
 

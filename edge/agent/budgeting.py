@@ -102,20 +102,12 @@ _BYTES_PER_MB: Final = 1e6
 class Budgeting:
     """Runs in the agent's thread. `energy` is as of the last `advance`."""
 
-    def __init__(
-        self,
-        config: Config,
-        journal: Journal,
-        account: AgentAccount,
-        power: Power,
-        monotonic: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, config: Config, journal: Journal, account: AgentAccount, power: Power) -> None:
         self._config = config
         self._journal = journal
         self._process = account
         self._account = account.account
         self._power = power
-        self._monotonic = monotonic
         self._counted_bytes = journal.record.sent_bytes, journal.record.received_bytes
         self._read_s = -inf
         self._limited_s = -inf
@@ -152,7 +144,7 @@ class Budgeting:
 
     def advance(self) -> bool:
         """Read the account if that is due. Returns whether the birth message has changed."""
-        now_s = self._monotonic()
+        now_s = time.monotonic()
         before = self.energy
         is_limited = before.credit is not None or before.training_budget_j is not None
         interval_s = WAITING_S if self._process.rest is Use.OVERHEAD else WORKING_S

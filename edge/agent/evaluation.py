@@ -57,26 +57,18 @@ class ModelDamaged(Exception):
 class Evaluator:
     """Evaluates each model once, even across restarts."""
 
-    def __init__(
-        self,
-        context: AgentContext,
-        work: Work,
-        models: Models,
-        monotonic: Callable[[], float],
-        on_damage: Callable[[], None],
-    ) -> None:
+    def __init__(self, context: AgentContext, work: Work, models: Models, on_damage: Callable[[], None]) -> None:
         self._context = context
         self._device = context.device
-        self._monotonic = monotonic
         self._work = work
         self._models = models
         self._on_damage = on_damage
         self._file = self._work.folder / HELD_OUT_FILE
         self._fetched = ""
         self._tried = ""
-        self._due_s = monotonic()
+        self._due_s = time.monotonic()
         self._interrupted = False
-        self._look_due_s = monotonic()
+        self._look_due_s = time.monotonic()
         self._looked_for = ""
         self._is_looking = False
         self._has_new_pictures = False
@@ -149,9 +141,9 @@ class Evaluator:
                     self._models.runtime.personalize(None)
         elif lacks_energy or record.samples > site.MOST_LABELS or (record.samples and not record.classes):
             self._has_new_pictures = False
-        elif self._wanted is None and (self._monotonic() >= self._look_due_s or self._looked_for != judgement.model):
+        elif self._wanted is None and (time.monotonic() >= self._look_due_s or self._looked_for != judgement.model):
             self._looked_for = judgement.model
-            self._look_due_s = self._monotonic() + _LOOK_EVERY_S
+            self._look_due_s = time.monotonic() + _LOOK_EVERY_S
             self._is_looking = True
             sample = partial(Sample.of, config.data, record.classes, has_labels=record.samples > 0)
             look = partial(self._look, sample, personal.unlabelled if personal else ())
@@ -177,9 +169,9 @@ class Evaluator:
         wanted = record.judgement if is_needed and not self.running else None
         if wanted is None or self._context.fetcher.busy:
             return
-        if wanted.held_out == self._tried and self._monotonic() < self._due_s:
+        if wanted.held_out == self._tried and time.monotonic() < self._due_s:
             return
-        self._tried, self._due_s = wanted.held_out, self._monotonic() + RETRY_S
+        self._tried, self._due_s = wanted.held_out, time.monotonic() + RETRY_S
         self._context.fetcher.run(lambda: self._fetch(wanted), lambda future: self._on_fetched(wanted, future))
 
     def _fetch(self, wanted: Evaluation) -> None:
@@ -280,7 +272,7 @@ class Evaluator:
             if self._own is not None and self._own.is_provisional:  # its pictures may be gone
                 with suppress(OSError):
                     self._models.runtime.personalize(None)
-            self._look_due_s = self._monotonic() + RETRY_S
+            self._look_due_s = time.monotonic() + RETRY_S
             self._context.journal.note(stages=())
         else:
             report = future.result().report

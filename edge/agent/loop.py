@@ -11,7 +11,6 @@ unless its round is over.
 import logging
 import random
 import time
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -112,20 +111,13 @@ _Event = Message | Lifecycle | Progress | Trained | Finished | _Connected | _Sto
 
 
 class Agent:
-    """The agent of one device. `clock` is only used to measure time across restarts.
+    """The agent of one device.
 
     Attributes:
         has_left: whether `run` has returned by itself, to sleep or to spare a metered link.
     """
 
-    def __init__(
-        self,
-        parts: AgentParts,
-        *,
-        clock: Callable[[], float] = time.time,
-        monotonic: Callable[[], float] = time.monotonic,
-        rng: random.Random | None = None,
-    ) -> None:
+    def __init__(self, parts: AgentParts, *, rng: random.Random | None = None) -> None:
         device = parts.device
         work = parts.work
         models = parts.models
@@ -138,35 +130,27 @@ class Agent:
         self._updater = parts.updater
         self._pricing = parts.pricing
         self._journal = device.journal
-        self._monotonic = monotonic
         rng = rng or random.Random()
-        self._progress_log = ProgressLog(log.info, monotonic)
+        self._progress_log = ProgressLog(log.info, time.monotonic)
         # put() of a SimpleQueue may be called from a signal handler; that of a Queue may deadlock there.
         self._inbox: SimpleQueue[_Event] = SimpleQueue()
         self._link = self._make_link(parts, rng)
         downloads = work.downloads, parts.background_work.downloads, models.downloads
         self._reporter = Reporter(
-            device.journal,
-            models.runtime,
-            downloads,
-            self._link,
-            health.waiting,
-            health.recent_log,
-            monotonic,
-            parts.account,
+            device.journal, models.runtime, downloads, self._link, health.waiting, health.recent_log, parts.account
         )
         self._context = AgentContext(device, self._link, self._reporter, self._inbox.put)
         self._uploader = Uploader(self._context, self._context, work, parts.fleet.locator, rng)
         self._training = BackgroundTraining(
-            self._context, parts.background_work, models, health, parts.fleet.locator, rng, clock, monotonic
+            self._context, parts.background_work, models, health, parts.fleet.locator, rng
         )
         self._uploaders = self._uploader, self._training.uploader
-        self._tasks = TrainingTasks(self._context, work, models, health, self._uploader, clock, monotonic)
-        self._mask_sums = MaskSums(self._context, work, parts.opened_rounds, self._uploader, monotonic)
-        self._agent_update = AgentUpdate(self._context, parts.updater, self.stop, monotonic)
-        self._model_update = ModelUpdate(self._context, models, work.meter, parts.backends)
-        self._evaluator = Evaluator(self._context, work, models, monotonic, self._model_update.verify)
-        self._folder_watch = FolderWatch(self._context, parts.pictures, monotonic, once=health.power.is_once)
+        self._tasks = TrainingTasks(self._context, work, models, health, self._uploader)
+        self._mask_sums = MaskSums(self._context, work, parts.opened_rounds, self._uploader)
+        self._agent_update = AgentUpdate(self._context, parts.updater, self.stop)
+        self._model_update = ModelUpdate(self._context, models, parts.backends)
+        self._evaluator = Evaluator(self._context, work, models, self._model_update.verify)
+        self._folder_watch = FolderWatch(self._context, parts.pictures, time.monotonic, once=health.power.is_once)
         self._scheduler = Scheduler(
             self._context,
             health,
@@ -182,14 +166,14 @@ class Agent:
         self._power = health.power
         self._budgeting = health.budgeting
         self._stay: WakeSession | None = None
-        self._heard_s = monotonic()
+        self._heard_s = time.monotonic()
         self.has_left = False
-        self._watchdog = Watchdog(monotonic)
+        self._watchdog = Watchdog()
         self._resumed = False
         self._logged = ""
-        self._join_due_s = monotonic() + JOIN_EVERY_S
-        self._resume_due_s = self._gates_due_s = self._last_contact_s = self._asked_at_s = monotonic()
-        self._ask_due_s = monotonic()
+        self._join_due_s = time.monotonic() + JOIN_EVERY_S
+        self._resume_due_s = self._gates_due_s = self._last_contact_s = self._asked_at_s = time.monotonic()
+        self._ask_due_s = time.monotonic()
         self._about_classes = ""
 
     def run(self) -> bool:
@@ -236,7 +220,7 @@ class Agent:
 
     def _has_finished(self, event: _Event | None) -> bool:
         """Whether an agent that does not stay connected can leave now."""
-        now_s = self._monotonic()
+        now_s = time.monotonic()
         is_for_device = isinstance(event, Offer | ModelOffer | Receipt | Need)  # others never stop in a busy fleet
         if is_for_device:
             self._heard_s = now_s
@@ -287,7 +271,7 @@ class Agent:
         is_idle = self._context.lifecycle is Lifecycle.IDLE and not (
             self._training.is_working or self._evaluator.running
         )
-        return is_idle and self._monotonic() - self._heard_s > RESTING_TICK_S
+        return is_idle and time.monotonic() - self._heard_s > RESTING_TICK_S
 
     def _next_event(self) -> _Event | None:
         try:
@@ -316,7 +300,7 @@ class Agent:
             self._retry_later()
 
     def _retry_later(self) -> None:
-        self._resumed, self._resume_due_s = False, self._monotonic() + RETRY_S
+        self._resumed, self._resume_due_s = False, time.monotonic() + RETRY_S
 
     def _handle(self, event: _Event) -> None:  # noqa: C901, PLR0912 (a case for each event)
         match event:
@@ -418,8 +402,8 @@ class Agent:
 
     def _ask_for_dropped(self) -> None:
         """A birth message brings a dropped model offer back. Telemetry does the same for a task."""
-        if self._link.has_dropped and self._monotonic() >= self._ask_due_s:
-            self._ask_due_s = self._monotonic() + RETRY_S
+        if self._link.has_dropped and time.monotonic() >= self._ask_due_s:
+            self._ask_due_s = time.monotonic() + RETRY_S
             with suppress(OSError):
                 self._journal.change()  # fails while the disk is full
                 self._link.has_dropped = False
@@ -438,7 +422,7 @@ class Agent:
 
     def _report_waiting(self) -> None:
         """Report what the agent waits for, on the board and in telemetry."""
-        if self._link.foreign and self._monotonic() > self._join_due_s and self._device.config.token_path.exists():
+        if self._link.foreign and time.monotonic() > self._join_due_s and self._device.config.token_path.exists():
             raise TokenAvailable
         if trouble := self._link.trouble:
             self._health.waiting.report(for_operator(trouble.replace(JOIN, join_command(self._device.config))))
@@ -449,9 +433,9 @@ class Agent:
         elif not self._uploader.server_online:
             missing = "the aggregator, which is not connected to its broker"
         if not missing:
-            self._last_contact_s = self._monotonic()
+            self._last_contact_s = time.monotonic()
             self._report_classes()
-        elif self._monotonic() - self._last_contact_s > AWAY_S:
+        elif time.monotonic() - self._last_contact_s > AWAY_S:
             self._health.waiting.report(missing)
 
     def _report_classes(self) -> None:
@@ -461,12 +445,12 @@ class Agent:
         line = for_operator(question) if question else awaited(record, configured)
         if line != self._about_classes:
             self._about_classes = line
-            self._asked_at_s = self._monotonic()
-        self._health.waiting.report(line if self._monotonic() - self._asked_at_s >= ANSWER_S else "")
+            self._asked_at_s = time.monotonic()
+        self._health.waiting.report(line if time.monotonic() - self._asked_at_s >= ANSWER_S else "")
 
     def _resume(self) -> None:
         """Continue from the journal, after a start or a full disk."""
-        if self._resumed or self._monotonic() < self._resume_due_s:
+        if self._resumed or time.monotonic() < self._resume_due_s:
             return
         if self._context.lifecycle not in {Lifecycle.IDLE, *GATED}:
             self._context.move(Lifecycle.IDLE)
@@ -476,7 +460,7 @@ class Agent:
 
     def _check_gates(self) -> None:
         """Apply the gates. Work in progress finishes first."""
-        now_s = self._monotonic()
+        now_s = time.monotonic()
         old = self._context.lifecycle
         if now_s < self._gates_due_s or old not in {Lifecycle.IDLE, *GATED}:
             return

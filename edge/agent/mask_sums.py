@@ -14,7 +14,7 @@ import logging
 import os
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from functools import partial
 from hashlib import sha256
@@ -108,21 +108,15 @@ class MaskSums:
     """Answers mask requests one at a time, in order of arrival."""
 
     def __init__(
-        self,
-        context: AgentContext,
-        work: Work,
-        opened_rounds: OpenedRounds | None,
-        uploader: Uploader,
-        monotonic: Callable[[], float],
+        self, context: AgentContext, work: Work, opened_rounds: OpenedRounds | None, uploader: Uploader
     ) -> None:
         self._context = context
         self._uploader = uploader
-        self._monotonic = monotonic
         self._device = context.device.name
         self._work = work
         self._opened_rounds = opened_rounds
         self._waiting: dict[str, MaskRequest] = {}
-        self._due_s = monotonic()
+        self._due_s = time.monotonic()
 
     def on_request(self, request: MaskRequest) -> None:
         try:
@@ -140,7 +134,7 @@ class MaskSums:
 
     @property
     def ready(self) -> bool:
-        return bool(self._waiting) and self._monotonic() >= self._due_s
+        return bool(self._waiting) and time.monotonic() >= self._due_s
 
     def start(self) -> None:
         """Answer the oldest request. The agent must be idle and the worker free."""
@@ -160,7 +154,7 @@ class MaskSums:
         except (DownloadError, OutboxFull, OSError) as error:
             log.warning("device %s, round %d: no sum of masks yet: %s", self._device, request.round, error)
             self._context.reporter.note = str(error)
-            self._due_s = self._monotonic() + RETRY_S
+            self._due_s = time.monotonic() + RETRY_S
         else:
             del self._waiting[request.task]
             devices = entry.manifest.samples

@@ -27,7 +27,7 @@ FREE_FACTOR: Final = 2
 """The files take at most half of the free space, because other programs use it too."""
 
 
-def fit_in_memory(file_bytes: int, trainer_bytes: int) -> bool:
+def _fit_in_memory(file_bytes: int, trainer_bytes: int) -> bool:
     return AGENT_BYTES + trainer_bytes + file_bytes <= usable_memory_bytes()
 
 
@@ -39,7 +39,7 @@ def transient_folder(fallback: Path, file_bytes: int, trainer_bytes: int = 0) ->
         with suppress(OSError):  # macOS has no such file system
             remove_abandoned(SHARED_MEMORY)  # a killed agent's files would count as used space
             has_space = FREE_FACTOR * file_bytes <= shutil.disk_usage(SHARED_MEMORY).free
-            if has_space and fit_in_memory(file_bytes, trainer_bytes):
+            if has_space and _fit_in_memory(file_bytes, trainer_bytes):
                 folder = stack.enter_context(temporary_folder(SHARED_MEMORY))
         yield folder
 
@@ -71,7 +71,7 @@ def paused_trainer_limit_bytes(config: Config, offer: Offer, pictures: int) -> i
     """Return how much memory the trainer may keep while the agent does other work, or None if it may keep all."""
     needed_bytes = trainer_bytes(offer, pictures)
     left_bytes = agent_memory_bytes(config) - AGENT_BYTES - _other_work_bytes(config, offer)
-    if fit_in_memory(weight_files_bytes(offer), needed_bytes):
+    if _fit_in_memory(weight_files_bytes(offer), needed_bytes):
         left_bytes -= weight_files_bytes(offer)
     return None if needed_bytes <= left_bytes else max(0, left_bytes)
 

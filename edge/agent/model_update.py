@@ -20,7 +20,6 @@ from bitfleet.edge.agent.policy import Energy, Installed, Payment
 from bitfleet.edge.camera import status
 from bitfleet.edge.inference.runtime import ModelSlot, model_path
 from bitfleet.edge.inference.session import PERSONAL_SUFFIX, ModelRefused, PersonalClassifier
-from bitfleet.edge.measure.meters.base import Meter
 from bitfleet.edge.storage.journal import Evaluation, Lifecycle
 from bitfleet.edge.system.credit import has_surplus
 from bitfleet.protocol import networks
@@ -43,7 +42,7 @@ Adapt = Callable[[ModelOffer, Path | bytes], PersonalClassifier | None]
 class ModelUpdate:
     """Downloads and installs offered models, one at a time."""
 
-    def __init__(self, context: AgentContext, models: Models, meter: Meter, backends: Backends) -> None:  # noqa: ARG002 (a released argument)
+    def __init__(self, context: AgentContext, models: Models, backends: Backends) -> None:
         self._context = context
         self._models = models
         self._backends = backends

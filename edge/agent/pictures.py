@@ -196,11 +196,7 @@ class OwnPictures:
         folder = _identity(config.data)
         from bitfleet.datasets.source import ScannedFiles, StoredFiles  # noqa: PLC0415
         from bitfleet.datasets.source_levels import files_of  # noqa: PLC0415
-        from bitfleet.edge.agent.listing import (  # noqa: PLC0415
-            Listing,
-            known_classes,
-            vanished_classes,
-        )
+        from bitfleet.edge.agent.listing import Listing, known_classes, vanished_classes  # noqa: PLC0415 (Pillow)
 
         listing = None
         try:

@@ -175,7 +175,7 @@ def can_pay(payment: Payment, energy: Energy, *, has_begun: bool = False) -> boo
     return has_surplus(energy.credit, has_begun=has_begun, reserve=reserve)
 
 
-def can_save_up(offer: Offer, energy: Energy) -> bool:
+def _can_save_up(offer: Offer, energy: Energy) -> bool:
     """Whether a task can wait for energy. A training budget that is used up would not return within the round."""
     return is_background(offer) and not (offer.may_wait or energy.sleeps) and energy.training_budget_j is None
 
@@ -222,7 +222,7 @@ def admit(offer: Offer, tasks: Tasks, energy: Energy, *, is_done: bool, is_gated
 
 def _has_energy(offer: Offer, energy: Energy) -> bool:
     """A training may also begin with a pause, unless the device is in debt."""
-    if can_save_up(offer, energy):
+    if _can_save_up(offer, energy):
         return energy.credit is None or energy.credit.left_j > 0
     return can_pay(payment_for_task(offer, energy), energy)
 
@@ -376,7 +376,7 @@ def _steer_training(run: Run, paid_from: Payment, energy: Energy) -> Course:
         return Course.FINISH if run.progress else Course.STOP
     if can_pay(paid_from, energy, has_begun=not run.is_held):
         return Course.GO_ON
-    is_worth_a_pause = run.progress < NEARLY_DONE and can_save_up(run.offer, energy)
+    is_worth_a_pause = run.progress < NEARLY_DONE and _can_save_up(run.offer, energy)
     return Course.HOLD if is_worth_a_pause else Course.FINISH
 
 

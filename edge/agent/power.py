@@ -36,15 +36,13 @@ class Power:
         faults: dict[str, str],
         *,
         once: bool = False,
-        clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._config = config
         self._faults = faults
-        self._clock = clock
         self._monotonic = monotonic
         self.is_once = once
-        self.battery = Battery(config, clock)
+        self.battery = Battery(config)
         self._traffic = schedule.load_traffic(config.state_dir)
         self._saved_bytes = self._traffic.used_bytes
         self._counted_bytes: int | None = None
@@ -73,9 +71,7 @@ class Power:
         sync_s = min(self.sync_s, max(DAY_S, self._config.sync_s))
         schedule.save_wakes(
             folder,
-            schedule.synchronized(
-                schedule.load_wakes(folder), outcome, self._clock(), self.battery.next_sleep_s, sync_s
-            ),
+            schedule.synchronized(schedule.load_wakes(folder), outcome, time.time(), self.battery.next_sleep_s, sync_s),
         )
 
     def close(self) -> None:
@@ -84,7 +80,7 @@ class Power:
 
     @property
     def allowance(self) -> Allowance:
-        return schedule.allowance(self._traffic, self._config.metered_mb_per_month, self._clock())
+        return schedule.allowance(self._traffic, self._config.metered_mb_per_month, time.time())
 
     def check(self) -> Closed | None:
         supply = self.battery.supply
@@ -108,7 +104,7 @@ class Power:
         battery.look()
         self._due_s = self._monotonic() + LOOK_EVERY_S
         self._allowance = self.allowance
-        self.sync_s = schedule.pause_s(self._traffic, self._config.metered_mb_per_month, self._clock())
+        self.sync_s = schedule.pause_s(self._traffic, self._config.metered_mb_per_month, time.time())
         if self.is_once:
             self.sync_s = max(self.sync_s, self._config.sync_s, battery.next_sleep_s, 1.0)
         low = f"its battery is below {battery.supply.reserve_percent:.0f} %"
@@ -137,7 +133,7 @@ class Power:
             more_bytes += schedule.PACKET_FACTOR * (total_bytes - self._counted_bytes)
         self._counted_bytes = total_bytes
         self._counted_s = now_s
-        self._traffic = schedule.counted(self._traffic, self._clock(), more_bytes)
+        self._traffic = schedule.counted(self._traffic, time.time(), more_bytes)
         if abs(self._traffic.used_bytes - self._saved_bytes) >= SAVE_EVERY_BYTES:
             self._saved_bytes = self._traffic.used_bytes
             self.close()

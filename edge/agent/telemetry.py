@@ -101,7 +101,6 @@ class Reporter:
         link: Link,
         waiting: Waiting,
         recent_log: RecentLog,
-        monotonic: Callable[[], float],
         account: AgentAccount,
     ) -> None:
         self._account = account
@@ -110,7 +109,6 @@ class Reporter:
         self._downloads = downloads
         self._link = link
         self._waiting = waiting
-        self._monotonic = monotonic
         self._log = recent_log
         self._error = ""
         self._error_sent = 0
@@ -151,7 +149,7 @@ class Reporter:
 
     def report(self) -> None:
         self._account.tick()
-        since_s = self._monotonic() - self._sent_at_s
+        since_s = time.monotonic() - self._sent_at_s
         if since_s < self._interval_s / WHILE_CHANGING or not self._link.connected:
             return
         telemetry = self._telemetry()
@@ -160,7 +158,7 @@ class Reporter:
         with suppress(LinkError):
             self._link.report(self._with_account(telemetry))
         self._error_sent += 1
-        self._sent, self._sent_at_s = telemetry, self._monotonic()
+        self._sent, self._sent_at_s = telemetry, time.monotonic()
 
     def _with_account(self, telemetry: Telemetry) -> Telemetry:
         """Add the figures that change all the time, and are no reason to report early."""

@@ -6,7 +6,7 @@ A failed task is declined with a reason. `edge.agent.policy` decides, and `edge.
 """
 
 import logging
-from collections.abc import Callable
+import time
 from concurrent.futures import Future
 from functools import partial
 from typing import Final
@@ -55,25 +55,11 @@ FEATURES_RETRY_S: Final = 5.0
 
 
 class TrainingTasks:
-    """Accepts or declines offers, and carries out the accepted one.
+    """Accepts or declines offers, and carries out the accepted one."""
 
-    `clock` is only used to measure time across restarts.
-    """
-
-    def __init__(
-        self,
-        context: AgentContext,
-        work: Work,
-        models: Models,
-        health: Health,
-        uploader: Uploader,
-        clock: Callable[[], float],
-        monotonic: Callable[[], float],
-    ) -> None:
+    def __init__(self, context: AgentContext, work: Work, models: Models, health: Health, uploader: Uploader) -> None:
         self._context = context
         self._uploader = uploader
-        self._clock = clock
-        self._monotonic = monotonic
         self._work = work
         self._models = models
         self._health = health
@@ -87,20 +73,20 @@ class TrainingTasks:
         self._course = Course.GO_ON
         self._accepted_j_per_day = 0.0
         self._rounds = dict[str, RoundState]()
-        self._wait_until_s = monotonic()
+        self._wait_until_s = time.monotonic()
 
     def pick_up(self) -> None:
         """Continue from the journal, after a start or a full disk."""
         task = self._journal.record.task
         if task is None:
             return
-        if not can_resume(self._context.device, task, self._clock()) or self._uploader.holds(task.offer.task):
+        if not can_resume(self._context.device, task, time.time()) or self._uploader.holds(task.offer.task):
             self._journal.change(task=None)
             self._waiting = None
         elif outlasts_round(task.offer):
             self._waiting = task
         else:
-            self._waiting, self._wait_until_s = task, self._monotonic() + ROUND_STATE_WAIT_S
+            self._waiting, self._wait_until_s = task, time.monotonic() + ROUND_STATE_WAIT_S
 
     def on_round(self, state: RoundState) -> None:
         """Drop a waiting task whose round is over, and stop backbone training that is no longer needed."""
@@ -111,7 +97,7 @@ class TrainingTasks:
         offer = task.offer
         if not is_over(offer, state):
             if (state.job, state.round) == (offer.job, offer.round):
-                self._wait_until_s = self._monotonic()
+                self._wait_until_s = time.monotonic()
         elif self._waiting is not None:
             log.info("device %s, round %d: the round is over, its task is dropped", self._device, offer.round)
             self._journal.change(task=None)
@@ -138,10 +124,10 @@ class TrainingTasks:
             case Admission.RESEND:
                 self._uploader.retry_now()
             case Admission.RENEW:
-                self._journal.change(task=Task(offer, self._clock()))
+                self._journal.change(task=Task(offer, time.time()))
                 if self._waiting is not None:
                     self._waiting = self._journal.record.task
-                    self._wait_until_s = self._monotonic()
+                    self._wait_until_s = time.monotonic()
             case Admission.BUSY if other := in_the_way(offer, tasks):
                 decline(self._context, offer, DeclineReason.BUSY, f"busy with task {other.task}")
             case Admission.GATED if closed:
@@ -176,10 +162,10 @@ class TrainingTasks:
         task = self._waiting
         if task is None:
             return bool(self._queue)
-        if self._monotonic() < self._wait_until_s or not (may_train or task.offer.backbone):
+        if time.monotonic() < self._wait_until_s or not (may_train or task.offer.backbone):
             return False
         has_model = not trains_classifier_alone(task.offer) or installed(self._models, task.offer) is not None
-        return has_model or task.left_s(self._clock()) <= 0
+        return has_model or task.left_s(time.time()) <= 0
 
     def start(self) -> None:
         """Start the waiting task. The agent must be idle and the worker free."""
@@ -223,7 +209,7 @@ class TrainingTasks:
     def _timeout_s(self) -> float:
         """Derive the trainer's time limit from the deadline, which restarts when the offer is repeated."""
         task = self._journal.record.task
-        left_s = 0.0 if task is None else task.left_s(self._clock())
+        left_s = 0.0 if task is None else task.left_s(time.time())
         return max(MIN_TIMEOUT_S, DEADLINE_FACTOR * left_s)
 
     def _finish(self, offer: Offer, future: Future[Entry]) -> None:
@@ -273,7 +259,7 @@ class TrainingTasks:
     def _make_next(self, offer: Offer) -> None:
         """Put an offer into the journal, in place of a waiting one. Its deadline starts now."""
         record = self._journal.record
-        task = Task(offer, self._clock())
+        task = Task(offer, time.time())
         replaced = self._waiting
         precision = "" if offer.features else offer.precision  # classifiers are never broadcast
         if record.training is not None:
@@ -283,7 +269,7 @@ class TrainingTasks:
         is_rung = Method.parse(offer.method).tune  # with its own input size, and no outputs for new classes
         architecture = record.architecture if is_rung else offer.architecture
         self._journal.change(task=task, architecture=architecture, precision=precision)
-        self._waiting, self._wait_until_s = task, self._monotonic()
+        self._waiting, self._wait_until_s = task, time.monotonic()
         if replaced is not None and outlasts_round(replaced.offer):
             self._queue.setdefault(subject(replaced.offer), replaced.offer)
         self._queue.pop(subject(offer), None)

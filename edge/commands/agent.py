@@ -45,9 +45,16 @@ from bitfleet.edge.measure.meters.choose import Look, probe_meters
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.settings.finding import find_agent, find_settings, has_installed_agent, installed_state
-from bitfleet.edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock
+from bitfleet.edge.storage.files import (
+    INSTALLED_SETTINGS,
+    MEMBERSHIP_FILE,
+    MODELS_FOLDER,
+    WORK_FOLDER,
+    act_as_owner,
+    exclusive_lock,
+)
 from bitfleet.edge.storage.permissions import Access, access_to, require_access
-from bitfleet.edge.system.first_boot import BOOT_FOLDERS, NAME, SETTINGS, find_boot_file, take_over
+from bitfleet.edge.system.first_boot import BOOT_FOLDERS, NAME, find_boot_file, take_over
 from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.plugins import Kind, codec_stages
 from bitfleet.protocol.wire.membership import Identity
@@ -108,7 +115,9 @@ def key(config: ConfigFile = None, state: StateDir = None, device: DeviceName = 
 
 def first_boot(
     boot: Annotated[Path | None, typer.Option(help="The boot partition; default: /boot/firmware or /boot.")] = None,
-    config: Annotated[Path, typer.Option("--config", help="The agent's settings file, which is replaced.")] = SETTINGS,
+    config: Annotated[
+        Path, typer.Option("--config", help="The agent's settings file, which is replaced.")
+    ] = INSTALLED_SETTINGS,
 ) -> None:
     """Apply the settings in bitfleet.toml on the boot partition, then erase the file and its token.
 

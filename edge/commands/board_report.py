@@ -14,6 +14,7 @@ from typing import Final
 
 import psutil
 
+from bitfleet.common.installation import installed_version
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.common.text import markdown, markdown_table
@@ -33,7 +34,7 @@ from bitfleet.edge.measure.board_check.run import Results, Skipped
 from bitfleet.edge.measure.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure.conditions import Conditions, Moment, throttled_between
 from bitfleet.edge.measure.quick import PictureCost, is_disturbed
-from bitfleet.edge.system.binaries import CPUINFO, installed_version
+from bitfleet.edge.system.binaries import CPUINFO
 from bitfleet.edge.system.board import processor
 from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory
 from bitfleet.protocol import networks
@@ -96,7 +97,7 @@ def _summary(results: Results, findings: Sequence[Finding]) -> tuple[str, ...]:
         training = "not checked"
     inference = "no" if {"exactness", "inference"}.intersection(failed) else "yes"
     where = " in a virtual machine" if _is_virtual() else ""
-    status = f"run{where}: bitfleet {installed_version('bitfleet')}, {datetime.now(UTC):%F}"
+    status = f"run{where}: bitfleet {installed_version()}, {datetime.now(UTC):%F}"
     if failed:
         status += f"; failed: {', '.join(failed)}"
     return markdown(results.conditions.board), training, inference, status

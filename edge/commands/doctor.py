@@ -15,7 +15,7 @@ from typing import Final
 import psutil
 
 from bitfleet.common.entry import install_command
-from bitfleet.common.installation import is_container_image
+from bitfleet.common.installation import installed_version, is_container_image
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
@@ -55,7 +55,7 @@ from bitfleet.edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FO
 from bitfleet.edge.storage.journal import read_record
 from bitfleet.edge.storage.permissions import Access, access_to, how_to_get_access
 from bitfleet.edge.system import binaries
-from bitfleet.edge.system.binaries import installed_version, onnxruntime_builds, processor
+from bitfleet.edge.system.binaries import onnxruntime_builds, onnxruntime_version, processor
 from bitfleet.edge.system.board import has_nvidia_gpu
 from bitfleet.edge.system.budget import budget_in_force
 from bitfleet.edge.system.first_boot import BOOT_FOLDERS, BootFile, find_boot_file
@@ -347,7 +347,7 @@ def _check_chosen_trainer(config: Config) -> Finding:
 
 def check_runtime() -> Finding:
     """Does this version of ONNX Runtime run on this processor, and without telemetry?"""
-    found = installed_version("onnxruntime")
+    found = onnxruntime_version()
     wanted = processor().onnxruntime
     if found not in wanted:
         return failure(f"onnxruntime {found}: {wanted.why}", f"pip install 'onnxruntime{wanted}'")

@@ -70,7 +70,7 @@ class Probe:
     fate: Fate
 
 
-def probe_message_size(
+def _probe_message_size(
     address: Address, topics: Topics, device: str, context: SSLContext | None, *, as_agent: bool
 ) -> Probe:
     """Send a small message, and then a large one. Raises LinkError if even the small one fails.
@@ -214,7 +214,7 @@ def check_broker(config: Config) -> Finding:
 def _check_messages(membership: Membership, context: ssl.SSLContext | None, *, as_agent: bool) -> Finding:
     address = Address.parse(membership.broker)
     try:
-        found = probe_message_size(address, Topics(membership.fleet), membership.device, context, as_agent=as_agent)
+        found = _probe_message_size(address, Topics(membership.fleet), membership.device, context, as_agent=as_agent)
     except LinkError as error:
         return failure(str(error), "check that the broker is running and allows this device, and any firewall")
     message = f"a message of {found.payload_bytes} bytes"

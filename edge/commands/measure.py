@@ -117,7 +117,7 @@ def measure(
     stderr = json_file == STDOUT
     plan_of = partial(measuring.plan_of, seconds, windows, usual if threads is None else threads, quick=quick)
     plan = plan_of()  # wrong options are rejected before any download
-    unnamed = None
+    unnamed = list[measuring.Row]()
     ladder = None
     if not models and train is None:
         alone = getattr(context, "obj", None)

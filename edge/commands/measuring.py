@@ -122,7 +122,7 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
         at_hand = [Row(alone.learned.name, alone.learned.read_bytes(), in_use=True)]
     else:
         require_access(settings.state_dir, Access.USER)
-        at_hand = installed_rows(settings.state_dir / MODELS_FOLDER)
+        at_hand = _installed_rows(settings.state_dir / MODELS_FOLDER)
     with ExitStack() as stack:
         try:
             ladder = _ladder(settings, alone, at_hand, stack)
@@ -172,7 +172,7 @@ def _with_model_in_use(rows: list[Row], in_use: Row) -> list[Row]:
     return [*rows[:place], replace(in_use, rung=rows[place].rung, accuracy=rows[place].accuracy), *rows[place + 1 :]]
 
 
-def installed_rows(folder: Path) -> list[Row]:
+def _installed_rows(folder: Path) -> list[Row]:
     """Return the current model, and the previous one if that has another precision."""
     runtime, _ = Runtime.restore(folder) if folder.exists() else (None, [])
     slots = [] if runtime is None else [slot for slot in (runtime.current, runtime.previous) if slot is not None]
@@ -236,15 +236,15 @@ def subjects_of(
     batch: str,
     train: str | None,
     train_batch: str,
-    unnamed: Sequence[Row] | None = None,
+    unnamed: Sequence[Row] = (),
     pixels: str | None = None,
 ) -> list[Subject]:
-    """Return what to time. Without `models` and `train`, that is `unnamed`, or by default the installed models."""
+    """Return what to time. Without `models` and `train`, that is `unnamed`."""
     precisions = _precisions(precision)
     batches = _batches("batch", batch)
     train_batches = _batches("train-batch", train_batch)
     input_size = None if pixels is None else _input_size(pixels)
-    files = [] if models or train is not None else list(unnamed or installed_rows(settings.state_dir / MODELS_FOLDER))
+    files = list(unnamed)
     opener = partial(chosen_session, settings.state_dir)
     subjects = _inferences(files, precisions, batches, plan.threads, settings.data, opener)
     for path in models:

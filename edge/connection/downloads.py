@@ -33,12 +33,12 @@ def weight_sources(*folders: Path) -> dict[str, Path]:
     found = dict[str, Path]()
     for folder in folders:
         for path in sorted(folder.glob("*.onnx")):
-            if len(found) < MAX_SOURCES and (name := source_name(read_intact(path))):
+            if len(found) < MAX_SOURCES and (name := source_name(_read_intact(path))):
                 found[name] = path
     return found
 
 
-def read_intact(path: Path) -> bytes:
+def _read_intact(path: Path) -> bytes:
     """Return no bytes for a file that is damaged, or that another thread has just removed."""
     with suppress(OSError):
         data = path.read_bytes()
@@ -126,7 +126,7 @@ class Downloads:
         received = self._download(url, path, bytes.fromhex(described[1]), patch_bytes).read_bytes()
         path.unlink()
         source = sources.get(weight_patch.source_of(received))
-        self.keep(digest, weight_patch.apply(read_intact(source) if source else b"", received, size_bytes))
+        self.keep(digest, weight_patch.apply(_read_intact(source) if source else b"", received, size_bytes))
 
     def _url_of(self, digest: bytes) -> str:
         return f"{self._url}/api/v1/blobs/{digest.hex()}"

@@ -38,8 +38,6 @@ from bitfleet.protocol.wire.signing import SigningKey
 
 TIMEOUT_S: Final = 15.0
 MAX_ANSWER_BYTES: Final = 64 * 1024
-PACKAGED: Final = INSTALLED_STATE
-"""The state folder of the Debian package's service; its settings are in /etc/bitfleet/edge.toml."""
 
 
 class JoinError(NeedsPerson):
@@ -210,7 +208,7 @@ def _other_fleet(membership: Membership, config: Config) -> OtherFleet:
 
 def join_command(config: Config) -> str:
     """The join command with this device's settings, for messages."""
-    if config.state_dir == PACKAGED:
+    if config.state_dir == INSTALLED_STATE:
         address = shlex.quote(config.aggregator or "https://ADDRESS:8700")
         return f"sudo {spell('join --aggregator', address, '--token TOKEN')}"
     state = str(config.state_dir)

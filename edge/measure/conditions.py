@@ -23,9 +23,9 @@ from typing import Final
 
 from bitfleet.edge.measure.plain import ADDED_LATER
 from bitfleet.edge.measure.quick import cpu_limit
-from bitfleet.edge.system.binaries import installed_version
+from bitfleet.edge.system.binaries import onnxruntime_version
 from bitfleet.edge.system.board import board_name, read_optional, read_temperature_c
-from bitfleet.edge.system.cores import _allowed_cores
+from bitfleet.edge.system.cores import allowed_cores
 from bitfleet.protocol.operators import kernels
 
 _PI_FLAGS: Final = ("under-voltage", "frequency capped", "throttled", "soft temperature limit")
@@ -146,7 +146,7 @@ def conditions(threads: int, before: Moment, after: Moment, root: Path = Path("/
         board=board(root),
         machine=platform.machine(),
         kernel=f"{platform.system()} {platform.release()}",
-        cores=_allowed_cores(),
+        cores=allowed_cores(),
         threads=threads,
         governor=",".join(governors) or None,
         nice=os.nice(0),
@@ -154,7 +154,7 @@ def conditions(threads: int, before: Moment, after: Moment, root: Path = Path("/
         before=before,
         after=after,
         cpu_limit=cpu_limit(),
-        native_kernels=kernels(installed_version("onnxruntime")),
+        native_kernels=kernels(onnxruntime_version()),
     )
 
 

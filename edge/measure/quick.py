@@ -18,7 +18,7 @@ from bitfleet.edge.measure.meters.power import load_of, power_of, seconds_for, w
 from bitfleet.edge.measure.meters.views import AboveIdle
 from bitfleet.edge.measure.pictures import batches_of
 from bitfleet.edge.system.board import processor, wait_for_idle_clock, work_mj
-from bitfleet.edge.system.cores import _allowed_cores, _quota_cores
+from bitfleet.edge.system.cores import allowed_cores, quota_cores
 from bitfleet.edge.system.stopwatch import MS_PER_S, Calls, repeat
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.model.precision import Float32
@@ -40,9 +40,9 @@ def cpu_limit() -> str:
     """Describe the quota and the pinning of this process. Empty if it may use the whole processor."""
     cores = os.cpu_count() or 1
     limits = []
-    if (quota := _quota_cores()) < cores:
+    if (quota := quota_cores()) < cores:
         limits.append(f"a CPU quota of {quota:.0%} of a core")
-    if (allowed := _allowed_cores()) < cores:
+    if (allowed := allowed_cores()) < cores:
         limits.append(f"pinning to {allowed} of {cores} cores")
     return " and ".join(limits)
 

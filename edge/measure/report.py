@@ -30,7 +30,7 @@ from bitfleet.edge.measure.conditions import Moment
 from bitfleet.edge.measure.document import Document, Limits, Measured
 from bitfleet.edge.measure.meters.power import ROUGH
 from bitfleet.edge.measure.per_call import CallEnergy
-from bitfleet.edge.measure.quick import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
+from bitfleet.edge.measure.quick import disturbance
 from bitfleet.protocol.costs.day import PART_NAMES
 from bitfleet.protocol.wire.messages import EnergySource
 

@@ -28,7 +28,7 @@ from bitfleet.edge.settings.config import (
     usable_config,
 )
 from bitfleet.edge.storage import permissions
-from bitfleet.edge.storage.files import INSTALLED_STATE, MEMBERSHIP_FILE
+from bitfleet.edge.storage.files import INSTALLED_SETTINGS, INSTALLED_STATE, MEMBERSHIP_FILE
 from bitfleet.edge.storage.permissions import Access, access_to
 
 # --- The settings of a start ---
@@ -113,7 +113,7 @@ _ROOT_VARIABLE: Final = "_BITFLEET_SYSTEM_ROOT"
 
 
 def installed_settings() -> Path:
-    return Path(os.environ.get(_ROOT_VARIABLE, "/"), "etc/bitfleet/edge.toml")
+    return Path(os.environ.get(_ROOT_VARIABLE, "/"), INSTALLED_SETTINGS.relative_to("/"))
 
 
 def installed_state() -> Path:

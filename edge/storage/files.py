@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 INSTALLED_STATE: Final = Path("/var/lib/bitfleet-edge")
 """The state folder of the service `bitfleet-edge`."""
+INSTALLED_SETTINGS: Final = Path("/etc/bitfleet/edge.toml")
 CAMERA_FOLDER: Final = "camera"
 CAMERA_PICTURES: Final = f"{CAMERA_FOLDER}/pictures"
 """Where a camera keeps its pictures if `data` is not set."""
@@ -38,7 +39,7 @@ MEMBERSHIP_FILE: Final = "membership.json"
 MODELS_FOLDER: Final = "models"
 PAGE_BYTES: Final = 4096
 PUBLIC_FOLDER: Final = "public"
-"""What the agent tells the users of a shared state folder (`public`)."""
+"""What the agent tells the users of a shared state folder (`permissions`)."""
 WORK_FOLDER: Final = "work"
 BACKGROUND_FOLDER: Final = f"{WORK_FOLDER}/background"
 """The downloads and the outbox of training in the background."""

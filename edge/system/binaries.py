@@ -6,14 +6,14 @@ Technical Reference Manual, MIDR_EL1. What runs was found by importing each buil
 """
 
 import re
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from importlib.metadata import PackageNotFoundError, distributions, version
+from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+from bitfleet.common.installation import installed_version
 from bitfleet.protocol.operators.library import BINARY, QUANTIZED
 
 CPUINFO: Final = Path("/proc/cpuinfo")
@@ -84,11 +84,9 @@ def onnxruntime_builds() -> list[str]:
 
 
 @cache
-def installed_version(package: str) -> str:
-    for name in onnxruntime_builds() if package == "onnxruntime" else [package]:
-        with suppress(PackageNotFoundError):
-            return version(name)
-    return "not installed"
+def onnxruntime_version() -> str:
+    builds = onnxruntime_builds()
+    return installed_version(builds[0]) if builds else "not installed"
 
 
 # --- Our own compiled kernels ---

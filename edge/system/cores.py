@@ -19,17 +19,17 @@ WARM_C: Final = 5.0
 
 def usable_cores(root: Path = Path("/")) -> int:
     """Count the cores that affinity, control groups, memory and OMP_NUM_THREADS leave to this process."""
-    limits = [int(min(_allowed_cores(), _quota_cores(root)))]
+    limits = [int(min(allowed_cores(), quota_cores(root)))]
     if (asked := os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]).isdecimal() and int(asked):
         limits.append(int(asked))
     return max(1, min(*limits, MOST_THREADS, usable_memory_bytes(root) // THREAD_BYTES))
 
 
-def _allowed_cores() -> int:
+def allowed_cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def _quota_cores(root: Path = Path("/")) -> float:
+def quota_cores(root: Path = Path("/")) -> float:
     """Return the processor time that control groups allow, in cores. It is infinite without a quota."""
     cores = inf
     for folder in control_groups("cpu", root):

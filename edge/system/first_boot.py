@@ -28,7 +28,7 @@ from bitfleet.common.text_files import NotText, read_settings_bytes, toml_of
 from bitfleet.edge.connection.membership import forget_membership
 from bitfleet.edge.settings.checks import ConfigError, unknown
 from bitfleet.edge.settings.config import Config, default_device, parse_config, read_config, read_toml
-from bitfleet.edge.storage.files import owner_ids, remove
+from bitfleet.edge.storage.files import INSTALLED_SETTINGS, owner_ids, remove
 from bitfleet.edge.system.waiting import Waiting, for_operator, waiting_file
 from bitfleet.protocol.errors import ExpectedError
 from bitfleet.protocol.text import printable
@@ -118,7 +118,6 @@ def _inline(value: Any) -> str:
 
 BOOT_FOLDERS: Final = (Path("/boot/firmware"), Path("/boot"))
 """Mount points of the boot partition: first in current Raspberry Pi OS and Debian, then in older systems."""
-SETTINGS: Final = Path("/etc/bitfleet/edge.toml")
 ERROR_FILE: Final = "bitfleet-error.txt"
 """Written next to an invalid file, so that the user can read the error on another machine."""
 TAKEN: Final = "boot-file"
@@ -133,7 +132,7 @@ def find_boot_file(folders: tuple[Path, ...] = BOOT_FOLDERS) -> Path | None:
     return next((path for folder in folders if (path := folder / NAME).is_file()), None)
 
 
-def take_over(file: Path, settings: Path = SETTINGS) -> str:
+def take_over(file: Path, settings: Path = INSTALLED_SETTINGS) -> str:
     """Apply the settings in `file`, remove it, and return a one-line summary.
 
     Raises TakeoverError if the file is invalid, or a disk is full or read-only. The file then remains, and the error is

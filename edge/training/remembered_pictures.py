@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import numpy as np
 
+from bitfleet.common.installation import installed_version
 from bitfleet.common.progress import Progress
 from bitfleet.datasets.dataset import Numbers, Pictures
 from bitfleet.datasets.fit import Colours
 from bitfleet.datasets.source import LabelledPictures, Reasons, StoredFiles
-from bitfleet.edge.system.binaries import installed_version
 from bitfleet.protocol.model.architecture import Shape, crop_of, levels_of
 
 WORTH_S: Final = 5.0
@@ -60,7 +60,7 @@ class RememberedFiles(StoredFiles):
 
     def _key(self, numbers_N: Numbers, input_shape: Shape) -> str:
         fitting = f"{input_shape} {crop_of(input_shape)} {levels_of(input_shape)}"
-        whole = sha256(f"{installed_version('bitfleet')} {fitting}".encode())
+        whole = sha256(f"{installed_version()} {fitting}".encode())
         whole.update(b"".join(self.chosen(numbers_N).stamps()))
         return whole.hexdigest()
 

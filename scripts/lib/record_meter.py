@@ -28,12 +28,12 @@ from rich.console import Console
 from rich.progress import Progress
 
 from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.installation import installed_version
 from bitfleet.common.terminal import say
 from bitfleet.edge.measure.meters.base import MeterError
 from bitfleet.edge.measure.meters.choose import AUTO
 from bitfleet.edge.measure.meters.replay import Header, Sample, to_lines
 from bitfleet.edge.measure.meters.sampled import Sensor
-from bitfleet.edge.system.binaries import installed_version
 from bitfleet.edge.system.board import processor
 
 
@@ -53,7 +53,7 @@ def record_meter(
             board=processor(),
             recorded=datetime.now(UTC).isoformat(timespec="seconds"),
             versions={
-                "bitfleet": installed_version("bitfleet"),
+                "bitfleet": installed_version(),
                 "kernel": platform.release(),
                 "python": platform.python_version(),
             },

@@ -46,7 +46,7 @@ def install(megabytes: int, folder: Path, spec: str) -> None:
     journal, _ = Journal.open(folder / "journal")
     models = Models(folder / "models", runtime, downloads)
     backends = Backends(Config(folder, "pi", threads=1), journal, runtime, ModelledMeter(), {})
-    update = ModelUpdate(SimpleNamespace(journal=journal), models, ModelledMeter(), backends)
+    update = ModelUpdate(SimpleNamespace(journal=journal), models, backends)
     offers = []
     for version, name in enumerate(("small.onnx", "large.onnx"), 1):
         data = (folder / name).read_bytes()

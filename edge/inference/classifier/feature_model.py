@@ -13,6 +13,7 @@ from typing import Any, Final, Self, cast
 
 import numpy as np
 
+from bitfleet.common.installation import installed_version
 from bitfleet.datasets.stamps import STAMP_BYTES
 from bitfleet.edge.inference.session import (
     INPUT_NAME,
@@ -25,7 +26,6 @@ from bitfleet.edge.inference.session import (
     release_file,
     session_of,
 )
-from bitfleet.edge.system.binaries import installed_version
 from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, HELD_OUT_FOLDS, coarse
 from bitfleet.protocol.classifier.metadata import facts_in, parse_step_and_zero
 from bitfleet.protocol.classifier.ridge import Float64
@@ -129,7 +129,7 @@ class FeatureModel:
         """A key shared by files that compute the same features. Versions often differ only in the classifier."""
         layers = self.facts.get("backbone") or sha256(self._data).hexdigest()
         pictures = re.sub(r"classes=\d+", "", self.network.spec)  # the spec determines how pictures are resized
-        facts = [layers, str(self.precision), pictures, installed_version("bitfleet")]
+        facts = [layers, str(self.precision), pictures, installed_version()]
         return sha256(json.dumps(facts).encode()).digest()
 
     @property

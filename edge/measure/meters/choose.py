@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.common import urls
+from bitfleet.common.urls import without_login
 from bitfleet.edge.measure.meters.base import Absent, Accuracy, Description, Meter, MeterError, ModelledMeter
 from bitfleet.edge.measure.meters.power import dated
 from bitfleet.edge.system.board import DEVICE_TREE
@@ -120,11 +120,6 @@ def open_meter(spec: str, host: Host = HERE) -> Iterator[Opened]:
                 yield Opened(meter, tuple(notes))
                 return
         yield Opened(stack.enter_context(ModelledMeter()), tuple(notes))
-
-
-def without_login(spec: str) -> str:
-    """Remove the user name and password from a URL in the setting."""
-    return urls.without_login(spec)
 
 
 def _own_meter(name: str, host: Host) -> Meter:

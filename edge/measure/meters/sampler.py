@@ -9,12 +9,12 @@ import json
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import asdict
 from socketserver import StreamRequestHandler, ThreadingMixIn, UnixStreamServer
 from typing import Any, Final
 
 from bitfleet.edge.measure.meters.base import Absent, MeterError
 from bitfleet.edge.measure.meters.choose import CHIPS, DIRECT, Find, Host, boards, parse_meter
-from bitfleet.edge.measure.meters.served import describe
 
 FIRST_SOCKET: Final = 3
 """File descriptor of the first socket from systemd."""
@@ -52,7 +52,7 @@ def answers(spec: str, host: Host) -> Iterator[dict[str, Any]]:
     """Yield the meter's description, then its total for each request. An error ends the sequence."""
     try:
         with _find(spec, host)() as meter:
-            yield describe(meter.description)
+            yield asdict(meter.description)
             first = meter.read()
             while (now := meter.read()).holes == first.holes:
                 yield {"total_mj": now.total_mj - first.total_mj}

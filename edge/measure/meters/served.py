@@ -9,7 +9,6 @@ import json
 import socket
 import threading
 from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -22,12 +21,7 @@ START_S: Final = 30.0
 """The first request starts the sampler, which takes a small board ten seconds while it boots."""
 
 
-def describe(what: Description) -> dict[str, Any]:
-    """The first answer of the sampler."""
-    return asdict(what)
-
-
-def described(answer: dict[str, Any]) -> Description:
+def _description_in(answer: dict[str, Any]) -> Description:
     """The description in the first answer. Raises KeyError or ValueError if it has none."""
     numbers = float(answer["error_percent"]), float(answer["rate_hz"])
     coverage = Coverage(answer.get("coverage", Coverage.PART))  # an older sampler does not say
@@ -81,7 +75,7 @@ class _Line:
         self._file = self._socket.makefile("rw", encoding="utf-8")
         try:
             self._socket.connect(str(path))
-            self.description = self._ask(spec, described)
+            self.description = self._ask(spec, _description_in)
             self._socket.settimeout(ANSWER_S)
         except OSError as error:
             self.close()

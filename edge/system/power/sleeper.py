@@ -22,7 +22,7 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config, read_config
 from bitfleet.edge.storage import files
-from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE
+from bitfleet.edge.storage.files import CAMERA_FOLDER, INSTALLED_SETTINGS, MEMBERSHIP_FILE, VISITED_FILE
 from bitfleet.edge.system.board import DEVICE_TREE, read_optional, read_text
 from bitfleet.edge.system.power import bootloader, policy, supply
 from bitfleet.edge.system.power.bootloader import HALTED_W, SETTING, Bootloader, BootloaderError
@@ -91,7 +91,6 @@ def _run_sleep_command(command: Sequence[str], seconds: int, wake_at: int) -> No
 
 log = logging.getLogger(__name__)
 
-SETTINGS: Final = Path("/etc/bitfleet/edge.toml")
 AGENT: Final = "bitfleet-edge.service"
 CAMERA: Final = "bitfleet-camera.service"
 AWAKE_FILE: Final = "bitfleet-awake"
@@ -367,7 +366,7 @@ class Sleeper:
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(message)s")
     try:
-        config = read_config(SETTINGS)
+        config = read_config(INSTALLED_SETTINGS)
     except ConfigError as error:
         sys.exit(f"error: {error}")
     if config.sleep_s:

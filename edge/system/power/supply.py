@@ -70,7 +70,7 @@ def off_watts(config: Config) -> float:
     return config.off_w or (load_halt() or Halt()).off_w
 
 
-def supply_of(config: Config) -> Supply:
+def _supply_of(config: Config) -> Supply:
     board = board_of(processor(), config.idle_w)
     budget = budget_in_force(config.state_dir, config.own_budget)
     return Supply(
@@ -99,12 +99,12 @@ class Battery:
         self._saved_at: float | None = None
         self._error = ""
         self._is_ignored = config.battery == "none" and not config.battery_command
-        self.supply = supply_of(config)
+        self.supply = _supply_of(config)
         self.level = None if self._is_ignored else files.load_numbers(config.state_dir / BATTERY_FILE, Level)
         self.share = policy.stepped(policy.share(self.supply, self.percent), 1.0)
 
     def look(self) -> None:
-        self.supply = supply_of(self._config)
+        self.supply = _supply_of(self._config)
         if self._is_ignored:
             return
         try:

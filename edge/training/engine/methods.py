@@ -1,4 +1,4 @@
-"""What the training methods add to a plain step. `reference.methods.algorithms` has their papers."""
+"""What the training methods add to a plain step. `reference.methods` has their papers."""
 
 from math import prod
 
@@ -16,7 +16,7 @@ from bitfleet.protocol.model.precision import MIN_STEP, Float32, activation_rang
 
 
 def step_search(profile: Profile) -> Watch:
-    """Set each group's step to the largest that any of its layers needs, as `reference.calibration` does."""
+    """Set each group's step to the largest that any of its layers needs, as `reference.trainer.StepSearch` does."""
     seen: set[str] = set()
 
     def search(layer: Layer, x: Float32) -> None:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from bitfleet.datasets.picture_file import read_image
 from bitfleet.edge.training.reference.float32 import HALF_TYPES, without_autocast
-from bitfleet.edge.training.reference.network import Activate, Network, Normalise, Weigh, conv2d, trained
+from bitfleet.edge.training.reference.network import Activate, Network, Normalise, Weigh, trained
 from bitfleet.edge.training.reference.quantizers import step_of, unit_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import NORM_EPSILON, Architecture, Kind, Layer, Role, Tensors
@@ -50,7 +50,8 @@ class _ExactNetwork(Network):
         bias_O = (constant_O / (input_step * scale_O.double())).round()
 
         codes_OIKK = (self.weight(layer) / unit_O.view(-1, 1, 1, 1)).round()
-        sums = conv2d((x / input_step).round(), codes_OIKK, None, layer.stride, layer.padding, layer.groups)
+        codes_NCHW = (x / input_step).round()
+        sums = nn.functional.conv2d(codes_NCHW, codes_OIKK, None, layer.stride, layer.padding, groups=layer.groups)
         accumulators = (sums.round() + bias_O.view(-1, 1, 1)).float()
         levels = accumulators * (input_step * scale_O / output_step).view(-1, 1, 1)
         is_pruned_O = scale_O == 0
@@ -107,7 +108,7 @@ class TorchClassifier(nn.Module):
             if value.dtype in HALF_TYPES:
                 raise TypeError(f"an unfolded module cannot compute in {value.dtype}: expected float32")
         with nullcontext() if self._precision.is_float else without_autocast(pictures_NCHW.device):
-            return _ExactNetwork.over(network, self._precision, values)(pictures_NCHW)
+            return _ExactNetwork(network, self._precision, values)(pictures_NCHW)
 
     def __repr__(self) -> str:
         return f"TorchClassifier({self._spec}, {self._precision})"

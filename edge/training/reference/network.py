@@ -7,7 +7,7 @@ Precisions with float activations have no activation quantizers. Convolutions us
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 import torch
@@ -56,8 +56,6 @@ Activate = Callable[[Layer, Tensor], Tensor]
 Weigh = Callable[[Layer], Tensor]
 """Returns the float32 weight that a layer computes with. The default is `Network.weight`."""
 
-"""Convolves an input with a weight and a bias, given the stride, the padding and the number of groups."""
-
 
 class Network:
     """A network at one precision.
@@ -84,11 +82,6 @@ class Network:
         self.values = {spec.name: trained(spec, tensors) for spec in self.specs}
         self._rows = architecture.at(precision)
         self._last_uses = _last_uses(self._rows)
-
-    @classmethod
-    def over(cls, architecture: Architecture, precision: Precision, values: dict[str, Tensor]) -> Self:
-        """Build a network without copying the tensors, so that several precisions can share them."""
-        return cls(architecture, precision, values)
 
     def tensors(self) -> Tensors:
         """Copies of all tensors, float32 in the table's shapes."""
@@ -290,13 +283,6 @@ def _last_uses(rows: Architecture) -> dict[str, list[str]]:
     return spent
 
 
-Conv2d = Callable[[Tensor, Tensor, Tensor | None, int, int, int], Tensor]
-
-
-def conv2d(x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | None, stride: int, padding: int, groups: int) -> Tensor:
-    return functional.conv2d(x, weight_OIKK, bias_O, stride, padding, groups=groups)
-
-
 def _convolve(layer: Layer, x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | None = None) -> Tensor:
     """Convolve an input that may already be padded, working around two problems in the library's kernels.
 
@@ -312,7 +298,7 @@ def _convolve(layer: Layer, x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | Non
     if layer.groups > 1 and padding and min(x.shape[2:]) < layer.kernel:
         x = functional.pad(x, (padding,) * 4)
         padding = 0
-    return conv2d(x, weight_OIKK, bias_O, stride, padding, layer.groups)
+    return functional.conv2d(x, weight_OIKK, bias_O, stride, padding, groups=layer.groups)
 
 
 class _Flat(Function):
@@ -412,4 +398,4 @@ class Model:
         precision = precision_of(rung)
         mine = (spec for spec in self.specs if spec.profile in {"", str(precision)})
         values = {spec.plain_name: self.values[spec.name] for spec in mine}
-        return Network.over(network_of(rung, self.architecture), precision, values)
+        return Network(network_of(rung, self.architecture), precision, values)

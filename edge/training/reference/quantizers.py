@@ -42,8 +42,8 @@ def step_of(log_step: Tensor) -> Tensor:
     return log_step.double().exp().float()
 
 
-# --- Twin ---
-# The quantizers' inner loops. All tensors are dense with the same layout, and outputs are passed as arguments.
+# --- Inner loops ---
+# All tensors are dense with the same layout, and outputs are passed as arguments.
 #
 # The backward pass needs one byte per activation, its *trace*. This holds the rounding error in 1/252 of a step, or
 # marks the value as clipped at the top or bottom.
@@ -56,7 +56,7 @@ KEPT: Final = 252.0
 """The average trace units per step after truncation to integers."""
 
 
-def quantize_values(values: Tensor, levels: Tensor, trace: Tensor, step: Tensor, low: int, high: int, /) -> None:
+def _quantize_values(values: Tensor, levels: Tensor, trace: Tensor, step: Tensor, low: int, high: int, /) -> None:
     """Set each level to the step times the value's code in [low, high], and its trace."""
     position = values / step
     within = position.clamp(low, high)
@@ -65,7 +65,7 @@ def quantize_values(values: Tensor, levels: Tensor, trace: Tensor, step: Tensor,
     torch.mul(codes, step, out=levels)
 
 
-def pass_values(gradient: Tensor, trace: Tensor, passed: Tensor, /) -> tuple[Tensor, Tensor, Tensor]:
+def _pass_values(gradient: Tensor, trace: Tensor, passed: Tensor, /) -> tuple[Tensor, Tensor, Tensor]:
     """Pass the gradient inside the range. Return Σ gradient·(v/s − code) inside, above minus below, and Σ outside."""
     torch.where(trace.abs() < CLIPPED, gradient, gradient.new_zeros(()), out=passed)
     outside = gradient - passed
@@ -73,12 +73,12 @@ def pass_values(gradient: Tensor, trace: Tensor, passed: Tensor, /) -> tuple[Ten
     return rounding / KEPT, ends / CLIPPED, clipped
 
 
-def quantize_rows(weight_OX: Tensor, levels_OX: Tensor, step_O: Tensor, unit_O: Tensor, grid: Grid, /) -> None:
+def _quantize_rows(weight_OX: Tensor, levels_OX: Tensor, step_O: Tensor, unit_O: Tensor, grid: Grid, /) -> None:
     """Set levels to the code of w/s times the row's unit."""
     torch.mul(grid.encode_(rows(weight_OX) / step_O[:, None]), unit_O[:, None], out=rows(levels_OX))
 
 
-def pass_rows(
+def _pass_rows(
     weight_OX: Tensor, gradient_OX: Tensor, passed_OX: Tensor, step_O: Tensor, grid: Grid, /
 ) -> tuple[Tensor, Tensor]:
     """Pass the gradient within the grid's reach. Return Σ gradient·code and Σ passed·(w/s) for each row."""
@@ -108,7 +108,7 @@ def pass_rows(
 #
 # The gradients of λ and β are scaled by 1/√(N·H), or 1/√(N·P) with an offset. N is the number of values per picture.
 #
-# The backward pass needs only one byte per value (`twin`). Normalisation and the next convolution already save their
+# The backward pass needs only one byte per value (its trace). Normalisation and the next convolution already save their
 # own inputs, and saving the fp32 values between them would add another 50 %.
 #
 # Signed activations of one bit are ±step around a learned threshold per channel: Z. Liu et al., "Bi-Real Net", ECCV
@@ -175,7 +175,7 @@ class _Activation(Function):
         step = step_of(log_step)
         quantized = torch.empty_like(values)
         trace = torch.empty_like(values, dtype=torch.int8)
-        quantize_values(values, quantized, trace, step, low, high)
+        _quantize_values(values, quantized, trace, step, low, high)
         ctx.save_for_backward(trace, step)
         ctx.low = low
         ctx.high = high
@@ -190,7 +190,7 @@ class _Activation(Function):
         high = ctx.high
         passed = torch.empty_like(trace, dtype=gradient.dtype)
         gradient = aligned(gradient, trace)
-        rounding, ends, clipped = pass_values(gradient, trace, passed)
+        rounding, ends, clipped = _pass_values(gradient, trace, passed)
         above = (clipped + ends) / 2
         below = (clipped - ends) / 2
         if ctx.with_offset:
@@ -312,7 +312,7 @@ class _Weight(Function):
         scale_O = None if log_scale_O is None else step_of(log_scale_O)
         quantized_OX = torch.empty_like(weight_OX)
         unit_O = step_O if scale_O is None else scale_O * step_O * grid.unit
-        quantize_rows(weight_OX, quantized_OX, step_O, unit_O, grid)
+        _quantize_rows(weight_OX, quantized_OX, step_O, unit_O, grid)
         ctx.save_for_backward(weight_OX, step_O, scale_O)
         ctx.grid = grid
         ctx.bits = bits
@@ -326,7 +326,7 @@ class _Weight(Function):
         grid: Grid = ctx.grid
         gradient_OX = aligned(gradient_OX, weight_OX)
         passed_OX = torch.empty_like(weight_OX)
-        along_code_O, along_position_O = pass_rows(weight_OX, gradient_OX, passed_OX, step_O, grid)
+        along_code_O, along_position_O = _pass_rows(weight_OX, gradient_OX, passed_OX, step_O, grid)
         if not ctx.learned:
             return passed_OX, None, None, None, None
         damping = 1.0 / sqrt(weight_OX[0].numel() * max_code(ctx.bits))

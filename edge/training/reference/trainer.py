@@ -102,19 +102,15 @@ def train(
     dataset: Dataset,
     progress: Callable[[Progress], None],
     device: str = "cpu",
-    **_: bool,
 ) -> TrainingResult:
-    """Train with PyTorch (`edge.training.session`). Results are only reproducible on the `cpu` device.
-
-    `engine_gradients` is accepted for earlier callers, and changes nothing.
-    """
+    """Train with PyTorch (`edge.training.session`). Results are only reproducible on the `cpu` device."""
     return train_with(partial(TorchLearner, task, base, device), task, base, dataset, progress)
 
 
 class TorchLearner:
     """The `edge.training.session.Learner` in PyTorch."""
 
-    def __init__(self, task: TrainingTask, base: Mapping[str, Float32], device: str = "cpu", **_: bool) -> None:
+    def __init__(self, task: TrainingTask, base: Mapping[str, Float32], device: str = "cpu") -> None:
         method = Method.parse(task.method)
         self.model = Model(networks.parse(task.architecture), parse_several(task.precision), base, device)
         self.method = method_for(method, self.model, task.seed)

@@ -27,10 +27,10 @@ def child_python_path() -> str:
 
 
 @cache
-def installed_version() -> str:
+def installed_version(package: str = "bitfleet") -> str:
     from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 (it would slow every start)
 
     try:
-        return version("bitfleet")
+        return version(package)
     except PackageNotFoundError:
         return "uninstalled"

@@ -17,7 +17,7 @@ from bench.harness import inference_ms, progress
 from bitfleet.aggregator.planner.rungs.choice import Decision, Program
 from bitfleet.aggregator.planner.rungs.options import Common, Member, options_of
 from bitfleet.aggregator.planner.rungs.profiles import expected
-from bitfleet.edge.system.binaries import installed_version
+from bitfleet.edge.system.binaries import onnxruntime_version
 from bitfleet.edge.system.board import processor
 from bitfleet.export import ort
 from bitfleet.export.passes import to_onnx
@@ -67,7 +67,7 @@ def _member(common: Common, budget: float, latency_ms: float) -> Member:
         INFERENCES,
         latency_ms={"W8A8": latency_ms},
         processor=processor(),
-        kernels=kernels(installed_version("onnxruntime")),
+        kernels=kernels(onnxruntime_version()),
     )
     return replace(member, limits=Limits(budget * options_of(common, member)[0].j_per_day))
 
@@ -80,7 +80,7 @@ def _figures(decisions: Mapping[float, Decision], times: Mapping[str, list[float
         note = name if decision.feasible else f"{name} comes nearest: no precision fits"
         yield typical(f"{budget}.used", used, "of the budget", at_most(1), note)
     for precision in PRECISIONS[1:]:
-        predicted = relative_time(NETWORK, precision, kernels(installed_version("onnxruntime")))
+        predicted = relative_time(NETWORK, precision, kernels(onnxruntime_version()))
         taken = times[str(precision)]
         note = f"predicted {predicted:.2f} of the time of W8A8, measured {median(taken):.2f}"
         off = abs(predicted / median(taken) - 1)

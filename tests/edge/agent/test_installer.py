@@ -38,7 +38,7 @@ class Installer:
         config = Config(state_dir=folder, device="pi", threads=1, **settings)
         self.backends = backends.Backends(config, self.journal, self.runtime, ModelledMeter(), {})
         models = Models(folder / "models", self.runtime, self.downloads)
-        self.update = ModelUpdate(context, models, ModelledMeter(), self.backends)
+        self.update = ModelUpdate(context, models, self.backends)
 
     def run(self, work, done) -> None:
         future = Future()

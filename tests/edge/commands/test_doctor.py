@@ -178,7 +178,7 @@ def test_unusable_pictures_are_a_failure(member: Config) -> None:
 def test_a_runtime_that_would_phone_home_is_a_failure(
     monkeypatch: pytest.MonkeyPatch, version: str, verdict: str
 ) -> None:
-    monkeypatch.setattr(doctor, "installed_version", lambda _: version)
+    monkeypatch.setattr(doctor, "onnxruntime_version", lambda: version)
     assert doctor.check_runtime().verdict == verdict
 
 

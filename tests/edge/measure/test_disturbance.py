@@ -66,7 +66,7 @@ def test_threads_that_share_a_core_are_noticed() -> None:
 
 
 def test_a_quota_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quick, "_quota_cores", lambda: 0.1)
+    monkeypatch.setattr(quick, "quota_cores", lambda: 0.1)
     assert "because of a CPU quota of 10% of a core" in quick.disturbance(0.9)
     assert quick.disturbance(0.05) == ""
 

@@ -113,11 +113,11 @@ def test_networks_over_the_same_tensors_share_them(network: Architecture) -> Non
     first = Network(network, wide, initial_tensors(network, wide, seed=1))
     own = Network(network, narrow, initial_tensors(network, narrow, seed=1)).values
     shared = {name: value for name, value in first.values.items() if name.endswith((".weight", ".gamma"))}
-    second = Network.over(network, narrow, own | shared)
+    second = Network(network, narrow, own | shared)
     assert second.values["stem.conv.weight"] is first.values["stem.conv.weight"]
     assert second.values["classifier.bias"] is own["classifier.bias"]
     with pytest.raises(TrainerError, match=r"stem\.conv\.gamma has shape \(4, 1\): expected \(4,\)"):
-        Network.over(network, narrow, own | {"stem.conv.gamma": own["stem.conv.gamma"].detach()[:, None]})
+        Network(network, narrow, own | {"stem.conv.gamma": own["stem.conv.gamma"].detach()[:, None]})
 
 
 def test_a_method_may_replace_how_weights_are_made(network: Architecture, digits: Dataset) -> None:

@@ -7,8 +7,9 @@ import pytest
 import trees
 from pi5 import install
 
+from bitfleet.common.urls import without_login
 from bitfleet.edge.measure.meters.base import Accuracy, MeterError
-from bitfleet.edge.measure.meters.choose import Host, open_meter, parse_meter, probe_meters, without_login
+from bitfleet.edge.measure.meters.choose import Host, open_meter, parse_meter, probe_meters
 from bitfleet.protocol.wire.messages import EnergySource
 
 TRACE = Path(__file__).parent / "traces" / "jetson.jsonl"

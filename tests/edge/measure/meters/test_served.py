@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -118,7 +119,7 @@ def test_it_serves_the_socket_that_systemd_opened(socket_path: Path):
 def test_a_sampler_that_has_yet_to_start_is_waited_for(socket_path: Path, monkeypatch: pytest.MonkeyPatch):
     """systemd holds the socket and starts the sampler on the first request, while the board is still booting."""
     monkeypatch.setattr(served, "ANSWER_S", 0.05)
-    description = served.describe(Description("late", Accuracy.RAIL, 1.0, 1.0, "board"))
+    description = asdict(Description("late", Accuracy.RAIL, 1.0, 1.0, "board"))
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(socket_path))
         listener.listen()
