@@ -26,7 +26,7 @@ from bitfleet.edge.agent.birth import describe
 from bitfleet.edge.agent.classes import awaited, learn, open_question
 from bitfleet.edge.agent.context import AgentContext, Finished
 from bitfleet.edge.agent.evaluation import Evaluator
-from bitfleet.edge.agent.folder_events import FolderWatch
+from bitfleet.edge.agent.folder_watch import FolderWatch
 from bitfleet.edge.agent.gates import first_closed
 from bitfleet.edge.agent.local_update import Trained
 from bitfleet.edge.agent.mask_sums import MaskSums

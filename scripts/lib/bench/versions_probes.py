@@ -33,7 +33,7 @@ from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.camera_network import new_network
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.agent.folder_events import FolderWatch
+from bitfleet.edge.agent.folder_watch import FolderWatch
 from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.inference.classifier.feature_cache import cache_in
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel

@@ -13,7 +13,7 @@ import pytest
 from PIL import Image
 
 from bitfleet.edge.agent.classes import awaited, open_question
-from bitfleet.edge.agent.folder_events import FolderWatch
+from bitfleet.edge.agent.folder_watch import FolderWatch
 from bitfleet.edge.agent.pictures import OwnPictures, Scan
 from bitfleet.edge.agent.scan_pace import LOOK_EVERY_S, pause_s
 from bitfleet.edge.settings.config import Config

@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from bitfleet.edge.agent.folder_events import SETTLE_S
+from bitfleet.edge.agent.folder_watch import SETTLE_S
 from bitfleet.edge.agent.scan_pace import Outcome, Pace, after_event, after_scan, during_scan, hangs
 
 NOW_S = 1000.0

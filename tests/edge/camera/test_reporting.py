@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bitfleet.edge.agent.folder_events import NOT_RUNNING, FolderWatch
+from bitfleet.edge.agent.folder_watch import NOT_RUNNING, FolderWatch
 from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.camera import status
 from bitfleet.edge.settings.config import read_config

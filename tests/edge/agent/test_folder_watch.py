@@ -14,8 +14,8 @@ from PIL import Image
 from support.servers.mqtt_client import eventually
 
 from bitfleet.datasets import source
-from bitfleet.edge.agent import folder_events
-from bitfleet.edge.agent.folder_events import FolderWatch
+from bitfleet.edge.agent import folder_watch
+from bitfleet.edge.agent.folder_watch import FolderWatch
 from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.agent.scan_pace import LOOK_EVERY_S
 from bitfleet.edge.settings.config import Config
@@ -64,8 +64,8 @@ class Watcher:
 def watcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Watcher]:
     watcher = Watcher(tmp_path)
     watched = Queue()
-    add_watches = folder_events.FolderEvents._add_watches
-    monkeypatch.setattr(folder_events.FolderEvents, "_add_watches", lambda *own: watched.put(add_watches(*own)))
+    add_watches = folder_watch.FolderEvents._add_watches
+    monkeypatch.setattr(folder_watch.FolderEvents, "_add_watches", lambda *own: watched.put(add_watches(*own)))
     with watcher.watch.listening():
         watched.get(timeout=60)
         yield watcher
@@ -160,7 +160,7 @@ def test_without_watches_the_agent_says_so_once_and_scans(tmp_path: Path, monkey
     def exhausted(*_) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(folder_events.INotify, "add_watch", exhausted)
+    monkeypatch.setattr(folder_watch.INotify, "add_watch", exhausted)
     watcher = Watcher(tmp_path)
     with watcher.watch.listening():
         eventually(lambda: "fs.inotify.max_user_watches" in caplog.text, "the warning")
