@@ -12,7 +12,7 @@ from bitfleet.aggregator.jobs.pretrained.layout import has_layout
 from bitfleet.aggregator.jobs.strategies import FromScratch, Masked, Pretrained, Private, Strategy
 from bitfleet.aggregator.merge import MAX_UPDATES, optimizers
 from bitfleet.aggregator.merge.outliers import OFF, Strikes
-from bitfleet.aggregator.merge.robust import MEAN, Merging
+from bitfleet.aggregator.merge.rules import MEAN, Merging
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.bits.rates import BY_STEPS, FIXED, policy
 from bitfleet.aggregator.planner.inputs import TOP

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from bitfleet.aggregator.jobs.defaults import required_by
 from bitfleet.aggregator.jobs.job import DEVICES, Job
-from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.merge.rules import Merging
 from bitfleet.aggregator.planner.bits.rates import FIXED
 
 # --- from a root aggregator to its leaves ---

@@ -14,6 +14,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import classes
+from bitfleet.aggregator.models.classes.lists import own_names
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.inputs import DeviceState
 from bitfleet.aggregator.planner.round_cost import Account
@@ -66,8 +67,7 @@ class _Circumstances:
         confirm = f"{spell('classes --confirm')}, or name them in the device's settings (classes)"
         unplaced = (row for row in map(self.rows.__getitem__, names) if not found.has_place(row))
         return {
-            row.id: Exclusion("classes", found.question(row), "" if classes.own_names(row) else confirm)
-            for row in unplaced
+            row.id: Exclusion("classes", found.question(row), "" if own_names(row) else confirm) for row in unplaced
         }
 
     def feature_files(self) -> Collection[str] | None:

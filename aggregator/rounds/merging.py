@@ -16,8 +16,8 @@ from bitfleet.aggregator.jobs.privacy import Noise
 from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.partial_sum import VoteSum
-from bitfleet.aggregator.merge.robust import Entry, Fetch, Merging, merge_robustly
-from bitfleet.aggregator.merge.rules import whole_norm
+from bitfleet.aggregator.merge.robust import Entry, Fetch, merge_robustly
+from bitfleet.aggregator.merge.rules import Merging, whole_norm
 from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.bits.policy import Reach

@@ -14,6 +14,7 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.members import joining, rollout
 from bitfleet.aggregator.models import classes, deployed, exports
+from bitfleet.aggregator.models.classes.lists import own_names
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.rounds import kinds, masked
@@ -224,7 +225,7 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     """
     returned = devices.returns(device, birth)
     before = device.info_or_blank
-    named = classes.own_names(device)
+    named = own_names(device)
     if not devices.on_birth(device, birth, context.fleet.clock()):
         return
     _end_energy_pauses(device, before)
@@ -238,7 +239,7 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     if not device.choice.code or device.info.inputs_to_choice != before.inputs_to_choice:
         decisions.assign(session, context.job, device)
     exports.offer_model(session, context, device)
-    if returned or classes.own_names(device) != named:
+    if returned or own_names(device) != named:
         classes.send_class_names(session, context, device)
     if returned:
         _repeat_offers(session, context, device)

@@ -6,7 +6,8 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.aggregator.merge import rules
-from bitfleet.aggregator.merge.robust import Merging, squares_of
+from bitfleet.aggregator.merge.robust import squares_of
+from bitfleet.aggregator.merge.rules import Merging
 from bitfleet.aggregator.planner.bits.policy import PolicyInput, Prices
 from bitfleet.aggregator.planner.bits.rates import AdaQuantFl, DAdaQuant, FedDq, policy
 from bitfleet.errors import Error, as_error

@@ -18,7 +18,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import SETTLE, Job, usable_recipe
 from bitfleet.aggregator.merge import MergeError, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.merge.rules import Merging
 from bitfleet.aggregator.models import base_models, exports, versions
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.accuracy import Drop

@@ -17,7 +17,7 @@ from bitfleet.aggregator import background, draft
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import GlobalModel, part_of, with_part
-from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.merge.rules import Merging
 from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.planner import runs, team
 from bitfleet.aggregator.planner.bits import choice

@@ -10,7 +10,8 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MergeError, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.robust import Entry, Merging
+from bitfleet.aggregator.merge.robust import Entry
+from bitfleet.aggregator.merge.rules import Merging
 from bitfleet.aggregator.merge.serialization import from_bytes
 from bitfleet.aggregator.planner.accuracy import Drop
 from bitfleet.aggregator.planner.bits.policy import BudgetError, Reach

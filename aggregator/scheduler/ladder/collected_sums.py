@@ -12,6 +12,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.models.classes import hides_classes
 from bitfleet.aggregator.models.classes.growing import GrowingList
+from bitfleet.aggregator.models.classes.lists import own_names
 from bitfleet.aggregator.models.version_files import feature_shape
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.judging import Freshness, Inputs, Present, assess
@@ -118,7 +119,7 @@ def check_plain(context: JobContext, data: bytes) -> None:
 
 def has_no_labels(session: JobSession, device: Device) -> bool:
     """Whether a device can read its pictures, and none has a class that the fleet learns or is about to add."""
-    own = classes.own_names(device)
+    own = own_names(device)
     if not own:
         return device.info_or_blank.source == NO_PICTURES.hex()
     known = classes.known(session)

@@ -19,7 +19,7 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.aggregator.jobs.pretrained.network import resized_network
-from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.merge.rules import Merging
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.storage.tables import Model

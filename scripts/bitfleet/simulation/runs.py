@@ -11,7 +11,7 @@ import numpy as np
 
 from bitfleet.aggregator.api.round_results import RoundResult, bits_per_value
 from bitfleet.aggregator.merge.optimizers import FEDAVG
-from bitfleet.aggregator.merge.robust import MEAN
+from bitfleet.aggregator.merge.rules import MEAN
 from bitfleet.aggregator.planner.accuracy import Basis
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.storage.tables import RoundCode

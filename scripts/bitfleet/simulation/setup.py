@@ -20,7 +20,7 @@ import numpy as np
 from bitfleet.aggregator.jobs.checked import Private
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import optimizers
-from bitfleet.aggregator.merge.robust import MEAN, Merging
+from bitfleet.aggregator.merge.rules import MEAN, Merging
 from bitfleet.aggregator.models.initial_model import USUAL
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.bits.rates import FIXED, policy

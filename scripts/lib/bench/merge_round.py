@@ -11,7 +11,8 @@ from typing import Final
 from bench.harness import in_new_process, peak_mb, scratch, timed
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
+from bitfleet.aggregator.merge.robust import Entry, merge_robustly
+from bitfleet.aggregator.merge.rules import Merging
 from bitfleet.protocol.codec.payload import read
 from bitfleet.protocol.model.precision import Precision
 

@@ -33,7 +33,7 @@ from virtual.agent import name_of
 from virtual.local_fleet import NETWORK, LocalFleet
 
 from bench.harness import console, finish, limited, options, progress, scratch, wait
-from bitfleet.aggregator.models.classes import ClassList
+from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.storage import entries, history
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store

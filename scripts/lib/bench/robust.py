@@ -27,7 +27,7 @@ from virtual.agent import invented_tensors
 
 from bench.harness import finish, limited, options
 from bench.merge_round import PRECISION, cost
-from bitfleet.aggregator.merge.robust import MEAN
+from bitfleet.aggregator.merge.rules import MEAN
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE

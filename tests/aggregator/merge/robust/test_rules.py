@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from bitfleet.aggregator.merge import MergeError
-from bitfleet.aggregator.merge.robust import Merging, squares_of
-from bitfleet.aggregator.merge.rules import Krum, Median, TrimmedMean, count_of, factors, weights
+from bitfleet.aggregator.merge.robust import squares_of
+from bitfleet.aggregator.merge.rules import Krum, Median, Merging, TrimmedMean, count_of, factors, weights
 from bitfleet.protocol.codec.recipe import Recipe
 
 Values = npt.NDArray[np.float32]

@@ -16,8 +16,8 @@ from support.inputs.strategies import SMALL
 
 from bitfleet.aggregator.merge import MergeError, robust
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.robust import Entry, MergeResult, Merging, merge_robustly
-from bitfleet.aggregator.merge.rules import norm_of
+from bitfleet.aggregator.merge.robust import Entry, MergeResult, merge_robustly
+from bitfleet.aggregator.merge.rules import Merging, norm_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, Payload, decode, encode, read
 from bitfleet.protocol.model.architecture import Tensors

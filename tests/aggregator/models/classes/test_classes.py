@@ -11,7 +11,8 @@ from bitfleet.aggregator.api.queries.models import classes_view
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.errors import AggregatorError, CommandRefused
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.models.classes import Proposal, agreed, known, name_classes
+from bitfleet.aggregator.models.classes import known, name_classes
+from bitfleet.aggregator.models.classes.lists import Proposal, agreed
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.aggregator.storage.tables import Export
 from bitfleet.export.describe import read_class_names

@@ -21,8 +21,9 @@ from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import classes, versions
-from bitfleet.aggregator.models.classes import Proposal, change_class, known, name_classes, settle
+from bitfleet.aggregator.models.classes import change_class, known, name_classes, settle
 from bitfleet.aggregator.models.classes.growing import GrowingList, begun
+from bitfleet.aggregator.models.classes.lists import Proposal
 from bitfleet.aggregator.rounds import eligibility, schedulers
 from bitfleet.aggregator.server import assembly
 from bitfleet.aggregator.storage.tables import Audit, Device, DeviceSums, Outgoing, Round, RoundState

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.aggregator.models.classes import Proposal
 from bitfleet.aggregator.models.classes.growing import GrowingList, begun
+from bitfleet.aggregator.models.classes.lists import Proposal
 from bitfleet.datasets.source_layout import unlabelled_files
 
 PETS = GrowingList.of(("cat", "dog"), 10)
