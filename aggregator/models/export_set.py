@@ -364,7 +364,7 @@ def _sums_of(session: JobSession, device: Device, row: Model) -> DeviceSums | Ob
 
 
 def _adapted(blobs: BlobReader, device: Device, row: Model, sent: DeviceSums, common: bytes) -> bytes | None:
-    """Do what the device does in `edge.inference.classifier.own_classifier`."""
+    """Do what the device does in `edge.inference.classifier.learner`."""
     _, sums = feature_sums.read(blobs.get(sent.digest))
     if not site.has_other_sites(sums.count, row.pictures):
         return None

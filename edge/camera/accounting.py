@@ -27,10 +27,17 @@ OWN_FILE: Final = f"{CAMERA_FOLDER}/own-budget"
 """The budget that the camera has put into the account, so that a later start can take it out again."""
 RENEW_S: Final = 300.0
 """A battery's charge and the idle power change slowly."""
+READ_EVERY_S: Final = 2.0
+"""The credit is read at most this often, and after each piece of work."""
+QUIET_SETTLE_S: Final = 60.0
+"""A camera that only waits adds that to the account this often."""
 
 
 class OwnLimit:
-    """Call `apply` regularly. `battery` has the settings of the device's gauge, by their names in `Config`."""
+    """Sets the device's limit where no agent does: outside a fleet, and for a budget that only the camera was given.
+
+    Call `apply` regularly. `battery` has the settings of the device's gauge, by their names in `Config`.
+    """
 
     def __init__(
         self, state_dir: Path, budget: Budget, battery: Mapping[str, Any] | None = None, sleep_s: float = 0.0
@@ -76,14 +83,8 @@ def _battery(state_dir: Path, budget: Budget, settings: Mapping[str, Any]) -> "B
     return Battery(Config(state_dir, "", budget=budget, **settings), saves=False)
 
 
-READ_EVERY_S: Final = 2.0
-"""The credit is read at most this often, and after each piece of work."""
-QUIET_SETTLE_S: Final = 60.0
-"""A camera that only waits adds that to the account this often."""
-
-
 class Accountant:
-    """Call `tick` after each pass of the camera's loop.
+    """Books processor time by its use, and the sensors' energy. Call `tick` after each pass of the camera's loop.
 
     Learning, the network and the page time themselves. The rest of a pass, in all threads, counts as answers if a
     camera was looking, and otherwise as waiting. Child processes read frames or act on answers, and sensors count as

@@ -12,6 +12,7 @@ from contextlib import suppress
 from tempfile import NamedTemporaryFile
 from typing import Final
 
+from bitfleet.common.number_formats import span
 from bitfleet.edge.camera.connections import CameraError, LoginRejected
 from bitfleet.edge.camera.http_client import post
 from bitfleet.edge.camera.visits import State, Subject
@@ -111,7 +112,7 @@ class Action:
         try:
             post(self._rule.post, body, "application/json", POST_S)
         except LoginRejected as error:
-            self.problem = f"the web hook at {error}; the next try is after {REJECTED_S / 60:.0f} minutes"
+            self.problem = f"the web hook at {error}; the next try is after {span(REJECTED_S)}"
             time.sleep(REJECTED_S)
             return self.problem
         except CameraError as error:
@@ -142,4 +143,4 @@ class Action:
             with suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)
             child.wait()
-            return f"{program} was stopped after {RUN_S:g} s"
+            return f"{program} was stopped after {span(RUN_S)}"

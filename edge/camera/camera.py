@@ -32,6 +32,9 @@ from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.costs.budget import HOUR_S
 from bitfleet.protocol.costs.energy import MJ_PER_J
 
+log = logging.getLogger(__name__)
+
+
 TICK_S: Final = 0.25
 """The longest wait for frames, and the longest time spent learning before the next ones."""
 DONE_WITHIN_S: Final = 30.0
@@ -279,7 +282,7 @@ class Camera:
             self.visits.add(state, focus, time.time(), is_first=is_first)
 
 
-log = logging.getLogger(__name__)
+# --- The status ---
 
 QUIET_S: Final = 2.0
 """The agent hears of new labels after this long without another one."""
@@ -290,11 +293,11 @@ PACED: Final = "this camera looks less often, because of its energy budget"
 
 
 class StatusReporter:
-    """Call `report` regularly. `page` is the address of the camera's page."""
+    """Logs the camera's problems, and keeps its status file up to date. Call `report` regularly."""
 
-    def __init__(self, state_dir: Path, page: str) -> None:
+    def __init__(self, state_dir: Path, page_address: str) -> None:
         self._state_dir = state_dir
-        self._status = status.Status(page)
+        self._status = status.Status(page_address)
         self._logged: list[str] = []
         self._label_changes = 0
         self._due_s = 0.0

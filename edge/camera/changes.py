@@ -94,7 +94,6 @@ def _differ(before_HWC: Float32, now_HWC: Float32) -> bool:
 # In a wide view, a small animal changes the features less than the weather does, so the classifier learns the
 # background. A cut around the animal has little of it.
 
-ZOOM_SIDE: Final = 64
 EDGE: Final = 3
 """Rows at the top and bottom that do not count, because cameras write the time there."""
 REMEMBERED: Final = 40
@@ -114,7 +113,7 @@ class Zoom:
 
     def focus(self, picture: Image.Image) -> Box:
         """Return a square around the largest difference from earlier pictures."""
-        grey_HW = np.asarray(picture.resize((ZOOM_SIDE, ZOOM_SIDE), Image.Resampling.BOX), np.float32).mean(axis=2)
+        grey_HW = np.asarray(picture.resize((SIDE, SIDE), Image.Resampling.BOX), np.float32).mean(axis=2)
         now_HW = np.log(grey_HW[EDGE:-EDGE] + 8)  # so that light cancels out; the offset damps noise in the dark
         now_HW -= now_HW.mean()
         differences = sorted((np.abs(now_HW - each) for each in self._earlier), key=np.sum)
@@ -123,9 +122,9 @@ class Zoom:
             return ALL
         padded_HW = np.pad(np.min(differences[:BACKGROUNDS], axis=0), BLUR // 2, "symmetric")
         new_HW = sliding_window_view(padded_HW, (BLUR, BLUR)).mean(axis=(2, 3))
-        row, column = divmod(int(new_HW.argmax()), ZOOM_SIDE)
+        row, column = divmod(int(new_HW.argmax()), SIDE)
         side = float(np.clip(MARGIN * np.sqrt((new_HW >= new_HW.max() / 2).mean()), LEAST_ZOOM_SHARE, 1))
-        left, top = (float(np.clip(at / ZOOM_SIDE - side / 2, 0, 1 - side)) for at in (column, row + EDGE))
+        left, top = (float(np.clip(at / SIDE - side / 2, 0, 1 - side)) for at in (column, row + EDGE))
         return left, top, min(1.0, left + side), min(1.0, top + side)
 
 

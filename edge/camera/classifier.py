@@ -33,6 +33,7 @@ from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.classifier.linear import LinearClassifier, softmax
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, SHARPNESS, Float64
 from bitfleet.protocol.classifier.site import Adapter
+from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.model.precision import Float32
 
 NEIGHBOURS: Final = 3
@@ -281,7 +282,6 @@ def _scores(logits_MK: Float32) -> Float64:
 
 MISLABELLED: Final = 0.8
 """If another class has this probability, the label is probably wrong."""
-DAY_S: Final = 86_400
 WEEK_DAYS: Final = 7
 KEPT_DAYS: Final = 60
 FIRST_DAY: Final = 20_000

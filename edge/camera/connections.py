@@ -12,8 +12,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 from bitfleet.common.urls import PIN
 from bitfleet.edge.connection.mqtt import Address
 
-# --- Tls ---
-# TLS for the addresses that the owner names. A URL that ends in `#sha256=FINGERPRINT` trusts that one certificate.
+# --- TLS ---
+# A URL that ends in `#sha256=FINGERPRINT` trusts that one certificate.
 
 LOOK_S: Final = 5.0
 """The time limit for fetching a certificate that is not trusted, to show its fingerprint."""
@@ -74,8 +74,7 @@ def _unchecked() -> ssl.SSLContext:
     return context
 
 
-# --- Reasons ---
-# Fixed reasons for a camera's failures.
+# --- Fixed reasons for failures ---
 #
 # Problems are logged and sent to the aggregator. What a library or program says is never passed on, because it may
 # quote a password from any part of a URL or command.
@@ -120,8 +119,12 @@ def error_for(message: str) -> CameraError:
     return LoginRejected(message) if REJECTED in message else CameraError(message)
 
 
-# --- Mqtt client ---
-# A client for a broker that the owner names. The fleet's broker is never used for pictures or answers.
+# --- The owner's broker ---
+# The fleet's broker is never used for pictures or answers.
+
+
+LOGIN_REJECTIONS: Final = ("Bad user name or password", "Not authorized")
+"""The reasons that a broker gives."""
 
 
 def client_for(address: Address, name: str) -> Client:

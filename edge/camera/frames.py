@@ -21,83 +21,8 @@ from bitfleet.datasets.jpeg import draft, is_arithmetic, load_pixels
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.architecture import Levels, covering_levels
 
-# --- Jpeg ---
-# Finds JPEG pictures by their markers (ITU-T T.81, annex B), whatever surrounds them.
-#
-# Cameras get the boundaries, lengths and content types of Motion JPEG wrong in every way, so none of those is read.
+log = logging.getLogger(__name__)
 
-START: Final = b"\xff\xd8\xff"
-_START_OF_IMAGE = 0xD8
-_END_OF_IMAGE = 0xD9
-_START_OF_SCAN = 0xDA
-_MARKER: Final = re.compile(rb"\xff[\xc0-\xcf\xd8-\xfe]")
-"""Any marker that cannot occur within a scan."""
-_LOOK_AHEAD: Final = bytes(8)
-"""libjpeg reads this far beyond the bits that it needs."""
-
-
-class Splitter:
-    """Cuts a stream of bytes into pictures. A picture that lacks its end is complete when the next one starts.
-
-    Attributes:
-        pending: the bytes of the unfinished picture.
-        scans: how many scans the last picture had.
-    """
-
-    def __init__(self) -> None:
-        self.pending = bytearray()
-        self.scans = 0
-        self._at = 0
-
-    def add(self, piece: bytes) -> list[bytes]:
-        """Return the pictures that this piece completes."""
-        self.pending += piece
-        found = []
-        while picture := self.next():
-            found.append(picture)
-        return found
-
-    def next(self) -> bytes:
-        """Take the first complete picture out of `pending`. Returns nothing if there is none."""
-        data = self.pending
-        if not self._at:
-            start = data.find(START)
-            del data[: start if start >= 0 else -2]
-            if start < 0:
-                return b""
-            self._at = 2
-            self.scans = 0
-        while marker := _MARKER.search(data, self._at):
-            self._at = marker.start()
-            kind = marker[0][1]
-            if kind in {_START_OF_IMAGE, _END_OF_IMAGE}:
-                end = self._at + 2 * (kind == _END_OF_IMAGE)
-                self._at = 0
-                picture = bytes(data[:end])
-                del data[:end]
-                return picture
-            if len(data) < self._at + 4:
-                return b""
-            self._at += 2 + int.from_bytes(data[self._at + 2 : self._at + 4])  # a segment may hold a thumbnail
-            self.scans += kind == _START_OF_SCAN
-        self._at = max(self._at, len(data) - 1)
-        return b""
-
-
-def open_ended(data: bytes) -> bytes:
-    """Remove the end marker from a Huffman-coded JPEG with one scan, and return any other file as it is.
-
-    At an early end marker, libjpeg silently fills the rest of the picture with grey. Without one, it fails.
-    """
-    if not data.startswith(START) or is_arithmetic(data):
-        return data
-    splitter = Splitter()
-    splitter.pending += data
-    picture = splitter.next() or data
-    return picture.removesuffix(b"\xff\xd9") + _LOOK_AHEAD if splitter.scans == 1 else data
-
-
-# --- Sources ---
 
 STALL_S: Final = 5.0
 """How long a fast source may be silent before it is closed and opened again."""
@@ -114,6 +39,8 @@ IS_OLD: Final = "is_old"
 """In a picture's `info`: it was there before the source was opened, so it may give the answer but is not an event."""
 KEY_FRAMES: Final = "key_frames"
 """In the `info` of a picture from a video: the number of key frames so far."""
+FULL_SIZE: Final = "full_size"
+"""In the `info` of a picture that may be reduced: a function that returns it at its full size, or None if it cannot."""
 
 
 class Frame(Protocol):
@@ -189,10 +116,14 @@ class Patience:
         return self.usual_s(least_s * (3 if self._waits == 1 else 1)) if self._waits else FIRST_FRAME_S
 
 
+# --- Pictures ---
+# A frame is decoded at a reduced size, and again in full when people are to look at it.
+
+
 def decode(data: bytes, least_size: Size | None = None, *, is_old: bool = False) -> Image.Image:
     """Decode a picture file to RGB. Grey values with more than eight bits are left to `Scale`. Raises DamagedFrame."""
     try:
-        with Image.open(BytesIO(open_ended(data))) as picture:
+        with Image.open(BytesIO(_open_ended(data))) as picture:
             if least_size and isinstance(picture, JpegImageFile):
                 upright = _reduced_jpeg(picture, data, least_size)
             else:
@@ -206,6 +137,19 @@ def decode(data: bytes, least_size: Size | None = None, *, is_old: bool = False)
         raise DamagedFrame(str(error)) from error
     frame.info = {IS_OLD: True} if is_old else {}
     return frame
+
+
+def at_full_size(picture: Image.Image) -> Image.Image:
+    """Return a feed's picture with all its detail, and any other picture as it is."""
+    decode = picture.info.get(FULL_SIZE)
+    full: Image.Image | None = decode() if decode else None
+    return picture if full is None else full
+
+
+def jpeg_of(picture: Image.Image, quality: int = 75) -> bytes:
+    data = BytesIO()
+    picture.save(data, "JPEG", quality=quality)
+    return data.getvalue()
 
 
 def _reduced_jpeg(picture: Image.Image, data: bytes, least_size: Size) -> Image.Image:
@@ -224,26 +168,11 @@ def _require_few_pixels(picture: Image.Image) -> None:
         raise DamagedFrame(f"{picture.width}×{picture.height} pixels, expected at most {MAX_PIXELS:,}")
 
 
-# --- Reduced frames ---
-
-FULL_SIZE: Final = "full_size"
-"""In the `info` of a picture that may be reduced: a function that returns it at its full size, or None if it cannot."""
-
-
-def at_full_size(picture: Image.Image) -> Image.Image:
-    """Return a feed's picture with all its detail, and any other picture as it is."""
-    decode = picture.info.get(FULL_SIZE)
-    full: Image.Image | None = decode() if decode else None
-    return picture if full is None else full
-
-
-# --- Frames with more than eight bits ---
-
-log = logging.getLogger(__name__)
-
-
 class Scale:
-    """The levels that hold all frames so far. They are remembered in the file `memory`."""
+    """Gives all frames of a source one scale of brightness, if they have more than eight bits.
+
+    Its levels hold all frames so far, and are remembered in the file `memory`.
+    """
 
     def __init__(self, memory: Path | None = None) -> None:
         self._memory = memory
@@ -273,3 +202,79 @@ class Scale:
         if self._memory is not None:
             with suppress(OSError):  # the camera goes on answering with a full disk
                 write_atomic(self._memory, str(levels).encode())
+
+
+# --- The markers of JPEG ---
+# Finds JPEG pictures by their markers (ITU-T T.81, annex B), whatever surrounds them.
+#
+# Cameras get the boundaries, lengths and content types of Motion JPEG wrong in every way, so none of those is read.
+
+JPEG_START: Final = b"\xff\xd8\xff"
+_START_OF_IMAGE = 0xD8
+_END_OF_IMAGE = 0xD9
+_START_OF_SCAN = 0xDA
+_MARKER: Final = re.compile(rb"\xff[\xc0-\xcf\xd8-\xfe]")
+"""Any marker that cannot occur within a scan."""
+_LOOK_AHEAD: Final = bytes(8)
+"""libjpeg reads this far beyond the bits that it needs."""
+
+
+class JpegSplitter:
+    """Cuts a stream of bytes into pictures. A picture that lacks its end is complete when the next one starts.
+
+    Attributes:
+        pending: the bytes of the unfinished picture.
+        scans: how many scans the last picture had.
+    """
+
+    def __init__(self) -> None:
+        self.pending = bytearray()
+        self.scans = 0
+        self._at = 0
+
+    def add(self, piece: bytes) -> list[bytes]:
+        """Return the pictures that this piece completes."""
+        self.pending += piece
+        found = []
+        while picture := self.next():
+            found.append(picture)
+        return found
+
+    def next(self) -> bytes:
+        """Take the first complete picture out of `pending`. Returns nothing if there is none."""
+        data = self.pending
+        if not self._at:
+            start = data.find(JPEG_START)
+            del data[: start if start >= 0 else -2]
+            if start < 0:
+                return b""
+            self._at = 2
+            self.scans = 0
+        while marker := _MARKER.search(data, self._at):
+            self._at = marker.start()
+            kind = marker[0][1]
+            if kind in {_START_OF_IMAGE, _END_OF_IMAGE}:
+                end = self._at + 2 * (kind == _END_OF_IMAGE)
+                self._at = 0
+                picture = bytes(data[:end])
+                del data[:end]
+                return picture
+            if len(data) < self._at + 4:
+                return b""
+            self._at += 2 + int.from_bytes(data[self._at + 2 : self._at + 4])  # a segment may hold a thumbnail
+            self.scans += kind == _START_OF_SCAN
+        self._at = max(self._at, len(data) - 1)
+        return b""
+
+
+def _open_ended(data: bytes) -> bytes:
+    """Remove the end marker from a Huffman-coded JPEG with one scan, and return any other file as it is.
+
+    At an early end marker, libjpeg silently fills the rest of the picture with grey. Without one, it fails.
+    """
+    if not data.startswith(JPEG_START) or is_arithmetic(data):
+        return data
+    splitter = JpegSplitter()
+    splitter.pending += data
+    picture = splitter.next() or data
+    return picture.removesuffix(b"\xff\xd9") + _LOOK_AHEAD if splitter.scans == 1 else data

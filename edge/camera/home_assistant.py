@@ -16,14 +16,14 @@ from typing import Any, Final
 from paho.mqtt.client import MQTTMessage
 
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.edge.camera.connections import client_for, reason_for
+from bitfleet.edge.camera.connections import LOGIN_REJECTIONS, client_for, reason_for
 from bitfleet.edge.camera.visits import State, Subject
 from bitfleet.edge.connection.mqtt import Address
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.protocol.classifier.class_names import quoted, simplified
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 
-# --- Discovery ---
+# --- Topics and entities ---
 # The camera's topics, and its entities as Home Assistant's discovery describes them.
 #
 # See https://www.home-assistant.io/integrations/mqtt/#mqtt-discovery. Topics follow a region's name. Unique IDs follow
@@ -67,21 +67,21 @@ class Topics:
         return f"bitfleet-camera/{self.device}/{kind}/{identifier(region)}".removesuffix("/")
 
 
-def seen_message(state: State) -> dict[str, Any]:
+def _seen_message(state: State) -> dict[str, Any]:
     assert state.seen is not None
     key = identifier(state.subject.names.original(state.seen))
     return state.as_json() | {"id": key, "state": _TAKEN.get(state.seen, state.seen)}
 
 
-def visit_message(state: State) -> dict[str, Any]:
-    return {"event_type": seen_message(state)["state"]} | state.as_json()
+def _visit_message(state: State) -> dict[str, Any]:
+    return {"event_type": _seen_message(state)["state"]} | state.as_json()
 
 
-def entities_of(topics: Topics, subjects: Iterable[Subject], *, has_pictures: bool, sleep_s: float = 0.0) -> Entities:
+def _entities_of(topics: Topics, subjects: Iterable[Subject], *, has_pictures: bool, sleep_s: float = 0.0) -> Entities:
     """Describe the regions whose questions have classes. The answers of a camera that sleeps outlast one lost wake."""
     found = {}
     for subject in subjects:
-        for kind, entity in _entities(topics, subject, EXPIRY_S + round(2 * sleep_s)).items():
+        for kind, entity in _entities_of_region(topics, subject, EXPIRY_S + round(2 * sleep_s)).items():
             key = f"{identifier(subject.region_id)}-{kind}"
             name = f"{subject.region} {entity['name']}".strip()
             if subject.classes and (has_pictures or kind != "picture"):
@@ -89,7 +89,7 @@ def entities_of(topics: Topics, subjects: Iterable[Subject], *, has_pictures: bo
     return found
 
 
-def _entities(topics: Topics, subject: Subject, expiry_s: int) -> Entities:
+def _entities_of_region(topics: Topics, subject: Subject, expiry_s: int) -> Entities:
     seen = {"state_topic": topics.own("seen", subject.region), "expire_after": expiry_s}
     types = list(dict.fromkeys(_TAKEN.get(name, name) for name in (*subject.classes, UNKNOWN)))
     found: Entities = {
@@ -114,9 +114,7 @@ def _entities(topics: Topics, subject: Subject, expiry_s: int) -> Entities:
     return found
 
 
-# --- Home assistant ---
-# A connection to the owner's MQTT broker, which publishes answers and visits for Home Assistant.
-#
+# --- The connection ---
 # States are repeated and expire instead of being retained. After a power cut, a broker would otherwise report a visitor
 # who left long ago. Pictures are not retained either, so the broker stores none.
 #
@@ -138,7 +136,7 @@ REJECTED_S: Final = 120
 """The pause after the broker has rejected the login."""
 
 
-def new_sender() -> str:
+def _new_sender() -> str:
     """Return a heartbeat that identifies a process, and sorts by its start."""
     return f"{time.time():020.3f}-{secrets.token_hex(4)}"
 
@@ -165,7 +163,7 @@ class HomeAssistant:
         self._repeat_at_s = 0.0
         self._described_at_s = -inf
         self._connected_at_s = inf
-        self._sender = sender or new_sender()
+        self._sender = sender or _new_sender()
         self._rival = ""
         self._rival_at_s = -inf
         client = self._client = client_for(self._address, f"{topics.name}-{secrets.token_hex(4)}")
@@ -222,7 +220,7 @@ class HomeAssistant:
         is_lost = is_due and self.topics.config in self._unconfirmed
         if is_needed and (sent.get("config") != wanted or is_lost):
             sent["config"] = wanted
-            self._describe(entities_of(self.topics, wanted[0], has_pictures=has_pictures, sleep_s=self._sleep_s))
+            self._describe(_entities_of(self.topics, wanted[0], has_pictures=has_pictures, sleep_s=self._sleep_s))
             if not is_lost:
                 self._described_at_s = now_s
                 self._repeat_at_s = now_s + SUBSCRIBE_S
@@ -231,7 +229,7 @@ class HomeAssistant:
             topic = self.topics.own("seen", state.region)
             if is_due or sent.get(topic) != state.since_s:
                 sent[topic] = state.since_s
-                self._send(topic, json.dumps(seen_message(state)))
+                self._send(topic, json.dumps(_seen_message(state)))
         if sent.get("online") != online:
             sent["online"] = online
             self._client.publish(self.topics.own("online"), online, retain=True)
@@ -254,7 +252,7 @@ class HomeAssistant:
             self._announced[state.subject.region_id] = state.since_s
             if has_picture and state.picture:
                 self._client.publish(self.topics.own("picture", state.region), state.picture)
-            self._client.publish(self.topics.own("visit", state.region), json.dumps(visit_message(state)))
+            self._client.publish(self.topics.own("visit", state.region), json.dumps(_visit_message(state)))
 
     def _send(self, topic: str, text: str, *, retain: bool = False) -> None:
         """Publish a message that has to come back."""
@@ -299,7 +297,7 @@ class HomeAssistant:
     # --- in the client's thread ---
 
     def _on_connect(self, _client: Any, _data: Any, _flags: Any, reason: Any, _properties: Any) -> None:
-        is_rejected = reason in ("Bad user name or password", "Not authorized")
+        is_rejected = str(reason) in LOGIN_REJECTIONS
         self._client.reconnect_delay_set(*((REJECTED_S, REJECTED_S) if is_rejected else (1, RECONNECT_S)))
         self._failure = f"broker {self._address} rejected the connection: {reason}" if reason.is_failure else ""
         own = self.topics.own("sender"), self.topics.own("online"), f"{self.topics.own('seen')}/#"
@@ -342,7 +340,7 @@ class HomeAssistant:
             self._sent = {}
 
 
-# --- Brokers ---
+# --- Changing the broker ---
 # Follows the setting `mqtt`, and removes the entities from a broker that the camera no longer uses.
 #
 # The broker that has them is stored, since the setting may change while the camera is stopped.
@@ -375,7 +373,7 @@ class Brokers:
         self.current: HomeAssistant | None = None
         self._former: HomeAssistant | None = None
         self._give_up_at_s = 0.0
-        self._sender = new_sender()
+        self._sender = _new_sender()
 
     def publish(self, config: CameraConfig, states: Collection[State], now_s: float) -> None:
         topics = Topics(config.discovery_prefix, self._device)

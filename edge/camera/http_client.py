@@ -19,7 +19,7 @@ from urllib3.util import parse_url
 from bitfleet.common.urls import without_pin
 from bitfleet.edge.camera.connections import CameraError, LoginRejected, context_for, reason_for
 
-# --- Login ---
+# --- Logins ---
 # Basic and digest logins, for HTTP and RTSP: RFC 7617 and RFC 7616.
 #
 # The logins of HTTP libraries repeat a rejected password, or fail if a camera offers several algorithms, and none of

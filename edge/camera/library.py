@@ -351,7 +351,7 @@ def _ending(jpeg: bytes) -> str:
     return f"-{sha256(jpeg).hexdigest()[:8]}.jpg"
 
 
-# --- Same picture ---
+# --- Copies of a picture ---
 # Recognizes a picture that the library already has, so that it has only one label for each question.
 
 COMPARED: Final = 16

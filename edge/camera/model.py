@@ -53,8 +53,10 @@ from bitfleet.protocol.model.precision import Float32, UInt8
 from bitfleet.protocol.networks import PRETRAINED
 from bitfleet.protocol.text import printable
 
-# --- Network ---
-# Fetches the network for a camera that has no fleet.
+log = logging.getLogger(__name__)
+
+
+# --- The network of a camera without a fleet ---
 #
 # A child process quantizes it as a new fleet would. That takes the aggregator's libraries and 400 MB for a moment,
 # neither of which the camera process may keep.
@@ -121,8 +123,6 @@ class Fetcher:
 
 
 # --- Models ---
-
-log = logging.getLogger(__name__)
 
 
 class Outputs(NamedTuple):

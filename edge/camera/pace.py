@@ -10,7 +10,7 @@ from math import ceil, exp, inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from bitfleet.common.number_formats import plural
+from bitfleet.common.number_formats import span
 from bitfleet.edge.system.board import processor, work_mj
 from bitfleet.edge.system.credit import Credit
 from bitfleet.protocol.costs.boards import idle_watts
@@ -70,7 +70,10 @@ DEMAND_CHANGE: Final = 0.1
 
 
 class Demand:
-    """A moving average. `per_day` is the reported rate; 0 until it is known."""
+    """Counts how many pictures a day a camera would classify if it had no budget, as a moving average.
+
+    `per_day` is the reported rate; 0 until it is known.
+    """
 
     def __init__(self) -> None:
         self.per_day = 0
@@ -112,7 +115,7 @@ class Cost(NamedTuple):
 
 
 class Pace:
-    """Shared by all cameras of a device. While it is paced, each may look once in a turn.
+    """What looks cost, and when the next is due. All cameras share it, and while it is paced each looks once in a turn.
 
     Attributes:
         credit: as last read; None on mains power.
@@ -216,8 +219,8 @@ def budget_notes(pace: Pace, every_s: float) -> list[str]:
 def _rate(credit: Credit, pause_s: float, *, is_known: bool) -> str:
     budget = credit.limit.budget
     use = credit.use
-    rate = f"about once in {_span(pause_s)}" if is_known else "less often"
-    used = f"{use.used_j / budget.j_per_day:.0%} of a day's budget was used in the last {_span(use.seconds)}"
+    rate = f"about once in {span(ceil(pause_s))}" if is_known else "less often"
+    used = f"{use.used_j / budget.j_per_day:.0%} of a day's budget was used in the last {span(use.seconds)}"
     return f"on its energy budget of {budget}, this camera now looks {rate}; {used}"
 
 
@@ -242,10 +245,3 @@ def _idle_power(credit: Credit, stated_w: float) -> str:
 @cache
 def _idle_j() -> float:
     return idle_j_per_day(idle_watts(processor()))
-
-
-def _span(seconds: float) -> str:
-    for unit, unit_s in (("day", DAY_S), ("hour", HOUR_S), ("minute", 60)):
-        if seconds >= 2 * unit_s:
-            return plural(round(seconds / unit_s), unit)
-    return plural(ceil(seconds), "second")

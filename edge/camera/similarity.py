@@ -75,6 +75,10 @@ def worth_labelling(unlabelled_NI: Float32, labelled_MI: Float32, count: int) ->
     """Return up to `count` groups of unlabelled pictures, largest first. The one to label is the first of its group.
 
     Each labelled picture adds a group, so that enough groups are left that have no label yet.
+
+    G. Hacohen, A. Dekel, D. Weinshall, "Active Learning on a Budget: Opposite Strategies Suit High and Low Budgets",
+    ICML 2022, arXiv 2202.02794. With few labels, typical pictures teach more than uncertain ones, and need no
+    classifier.
     """
     x_AI = np.concatenate([unlabelled_NI, labelled_MI])
     centred_AI = x_AI - x_AI.mean(axis=0)  # a fixed camera's pictures differ by little beside their common background

@@ -3,14 +3,13 @@
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from io import BytesIO
 from math import inf
 from pathlib import Path
 from typing import Final
 
 from PIL import Image
 
-from bitfleet.edge.camera.frames import IS_OLD, Scale, at_full_size
+from bitfleet.edge.camera.frames import IS_OLD, Scale, at_full_size, jpeg_of
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.pace import Pace
 from bitfleet.edge.camera.sources.choose import source_of
@@ -245,9 +244,8 @@ class View:
         width = (right - left) * frame.width
         height = (bottom - top) * frame.height
         scale = min(1.0, PICTURE_SIDE / max(width, height))
-        data = BytesIO()
-        cut(frame, box, (max(1, round(scale * width)), max(1, round(scale * height)))).save(data, "JPEG", quality=85)
-        return data.getvalue()
+        size = max(1, round(scale * width)), max(1, round(scale * height))
+        return jpeg_of(cut(frame, box, size), quality=85)
 
     @property
     def fault(self) -> str:

@@ -17,10 +17,11 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.camera.names import Names
 from bitfleet.edge.settings.camera import ALL, Box
 from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.stored import from_stored
 
-# --- Smoothing ---
+# --- Steady answers ---
 # Turns the probabilities of single frames, which are often wrong for a moment, into a steady answer.
 
 WINDOW: Final = 4
@@ -133,8 +134,8 @@ def advanced(
     return State(subject, seen, confidence, datetime.now(UTC).isoformat(timespec="seconds"), now_s, visit, is_old)
 
 
-# --- Visits ---
-# The history: each change of a region's answer, and each new visit, with its time and picture.
+# --- The history ---
+# It has each change of a region's answer, and each new visit, with its time and picture.
 #
 # Each is a file of its own: a line of JSON, followed by the JPEG. So nothing is ever rewritten for a new one, and a
 # damaged file loses only itself.
@@ -144,7 +145,6 @@ MAX_VISITS: Final = 2000
 HISTORY_SHARE: Final = 0.05
 """The history takes at most this share of `keep_bytes`, besides the library."""
 SUFFIX: Final = ".visit"
-DAY_S: Final = 86_400
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +212,8 @@ class Visits:
             self._last_number += 1
             answer = state.seen, state.confidence
             visit = Visit(self._last_number, now, subject.region_id, subject.question, *answer, focus)
-            self._visits[visit.number], self.changes = visit, self.changes + 1
+            self._visits[visit.number] = visit
+            self.changes += 1
             with suppress(OSError):
                 if self._has_space(len(state.picture)):
                     self._store(replace(visit, size=len(state.picture)), state.picture)
@@ -247,7 +248,8 @@ class Visits:
     def _store(self, visit: Visit, picture: bytes) -> None:
         self._folder.mkdir(exist_ok=True, mode=0o700)
         write_atomic(self._file(visit.number), json.dumps(asdict(visit)).encode(), b"\n", picture, lasting=False)
-        self._visits[visit.number], self.changes = visit, self.changes + 1
+        self._visits[visit.number] = visit
+        self.changes += 1
 
     def _file(self, number: int) -> Path:
         return self._folder / f"{number:010}{SUFFIX}"

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from io import BytesIO
 from itertools import count
 from math import ceil
 from typing import Final, NamedTuple
@@ -16,7 +15,7 @@ from bitfleet.datasets.fit import Size, crop_box, fit_picture
 from bitfleet.edge.camera.changes import LEAST_ZOOM_SHARE, Changes, Zoom, is_blank, within
 from bitfleet.edge.camera.changes import SIDE as COMPARED_SIDE
 from bitfleet.edge.camera.classifier import Classifier
-from bitfleet.edge.camera.frames import IS_OLD, at_full_size
+from bitfleet.edge.camera.frames import IS_OLD, at_full_size, jpeg_of
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import MAX_WAITING, NoSpace, Picture
 from bitfleet.edge.camera.model import Model, Outputs
@@ -25,13 +24,14 @@ from bitfleet.edge.camera.similarity import appearance, distances
 from bitfleet.edge.camera.visits import WINDOW, Answer, Smoother
 from bitfleet.edge.settings.camera import ALL, Box, Region
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
+from bitfleet.protocol.costs.budget import HOUR_S
 from bitfleet.protocol.model.architecture import Shape
 from bitfleet.protocol.model.precision import Float32, UInt8
 from bitfleet.protocol.wire.spending import Use
 
 # --- Keeping pictures ---
 
-HOUR_S: Final = 3600.0
+KEEP_EVERY_S: Final = HOUR_S
 """One picture is kept this often in any case, so that the empty scene is known in every light."""
 RETRY_S: Final = 10.0
 """How soon to try again if a picture could not be stored, so that the warning ends once there is space."""
@@ -42,14 +42,8 @@ QUALITY: Final = 90
 _NEVER_S: Final = float("-inf")
 
 
-def jpeg_of(picture: Image.Image, quality: int = 75) -> bytes:
-    data = BytesIO()
-    picture.save(data, "JPEG", quality=quality)
-    return data.getvalue()
-
-
 class Keeper:
-    """Keeps the pictures of one region."""
+    """Decides which pictures of a region are worth labelling, and stores them."""
 
     def __init__(self, learner: Learner, question: str) -> None:
         self._learner = learner
@@ -61,7 +55,7 @@ class Keeper:
         library = self._learner.library
         with suppress(IndexError, OSError):
             age_s = time.time() - (library.folder / library.all(self._question)[-1].name).stat().st_mtime
-            self._due_s = now_s + HOUR_S - abs(age_s)
+            self._due_s = now_s + KEEP_EVERY_S - abs(age_s)
 
     def wants(
         self, features_I: Float32, now_s: float, *, has_changed: bool, is_unsure: bool, is_old: bool = False
@@ -95,7 +89,7 @@ class Keeper:
         copies = library.with_content(jpeg, self._question)
         kept = copies[0] if copies else library.add(jpeg, self._learner.least_useful, self._question)
         self._kept_at_s = now_s
-        self._due_s = now_s + HOUR_S
+        self._due_s = now_s + KEEP_EVERY_S
         return kept
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from bitfleet.common.number_formats import plural
+from bitfleet.common.number_formats import percent, plural
 from bitfleet.common.spelling import spell
 from bitfleet.common.text import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from bitfleet.datasets import DataError
@@ -416,7 +416,7 @@ def _print_answer(one: Answer | Skipped, files: dict[str, str], *, as_json: bool
     elif isinstance(one, Skipped):
         _warn(one.reason, "skipped")
     else:
-        guesses = ", ".join(f"{printable(str(guess.label))} {guess.confidence:.1%}" for guess in one.guesses)
+        guesses = ", ".join(f"{printable(str(guess.label))} {percent(guess.confidence)}" for guess in one.guesses)
         guesses = f"{UNKNOWN} (closest: {printable(str(one.guesses[0].label))})" if one.is_unknown else guesses
         print(f"{printable(one.picture)}\t{guesses}\t{one.latency_ms:.2f} ms", flush=True)
 

@@ -356,7 +356,7 @@ def read_slots(path: Path) -> tuple[list[ModelSlot], str]:
         return [], f"model list {path}: {error}; waiting for the next model"
 
 
-# --- Carrying over ---
+# --- From one version to the next ---
 # Carry a device's own classifier over to the next version on the same backbone. That needs no pictures.
 
 

@@ -29,7 +29,7 @@ from bitfleet.edge.storage.copies import copy_atomic
 from bitfleet.edge.storage.folder_lock import locked_folder
 from bitfleet.edge.storage.temporary import temporary_folder
 
-# --- Sorted layout ---
+# --- Layouts ---
 # Which subfolders a sorted folder has below its classes. It keeps its layout, because scripts rely on it.
 
 _YEAR: Final = r"(19|20)\d\d"

@@ -5,7 +5,7 @@
     FOLDER/unlabelled/unknown/cat/IMAG0002.JPG
     FOLDER/unlabelled/unsure/fox/IMAG0003.JPG       set aside, under its best guess
 
-A folder that was sorted in another layout keeps it (`sorted_layout`).
+A folder that was sorted in another layout keeps it (`SortedLayout`).
 A name is used once in all these folders, so that the owner can move pictures between them without replacing any. A
 picture is copied only once, and is moved again only while it is where a model has set it aside (`sort_record`).
 """
@@ -54,7 +54,6 @@ from bitfleet.protocol.classifier.class_names import (
 
 MAX_STEM_BYTES: Final = 200
 """A name may have 255 bytes. The rest is for a tag and a suffix."""
-"""Letters, because digits in a name may be read as a date."""
 _NEVER: Final = re.compile(r"[/\\\x00-\x1f]")
 _NOT_ON_FAT: Final = re.compile(r'[":*?<>|\ud800-\udfff]|[. ]$')
 _SPARE_BYTES: Final = 1 << 20
@@ -357,6 +356,7 @@ def safe_name(text: str, *, is_fat: bool) -> str:
 
 
 def tag_of(digest: bytes) -> str:
+    """Use letters, because digits in a name may be read as a date."""
     return "".join(ascii_lowercase[byte % len(ascii_lowercase)] for byte in digest[:TAG_LETTERS])
 
 

@@ -29,7 +29,7 @@ from test_vectors import body_of
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.edge.connection.join import join as edge_join
 from bitfleet.edge.connection.trust import Trust
-from bitfleet.edge.inference.classifier.trainer import Extractor
+from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.protocol.codec.floats import Half
 from bitfleet.protocol.codec.payload import Content, decode
 from bitfleet.protocol.errors import RemoteProtocolError

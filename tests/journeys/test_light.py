@@ -19,7 +19,7 @@ from support.servers.programs import HEADERS, needs
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.scheduler import tasks
-from bitfleet.edge.inference.classifier.trainer import Extractor
+from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.protocol.codec.payload import Content, read
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.topics import Topics

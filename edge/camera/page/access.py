@@ -67,7 +67,7 @@ def make_certificate(folder: Path, config: CameraConfig) -> None:
 
 
 # --- Keys ---
-# The keys to the page. The device stores only their digests, and reads them again for every request.
+# The device stores only their digests, and reads them again for every request.
 
 KEY_BYTES: Final = 16
 MAX_KEYS: Final = 50

@@ -13,12 +13,13 @@ from PIL import Image
 from bitfleet.common.number_formats import plural
 from bitfleet.edge.camera import editing
 from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.frames import jpeg_of
 from bitfleet.edge.camera.library import Picture, class_name, find_same, in_several_classes, with_copies
 from bitfleet.edge.camera.page import views
 from bitfleet.edge.camera.page.request import VISITS, Json, Request, name_in, path_of
 from bitfleet.edge.camera.page.views import rows_of
 from bitfleet.edge.camera.visits import Visit
-from bitfleet.edge.camera.watching import QUALITY, cut, jpeg_of
+from bitfleet.edge.camera.watching import QUALITY, cut
 from bitfleet.protocol.classifier.class_names import listed, quoted, simplified, split_question
 from bitfleet.protocol.text import printable
 
@@ -65,11 +66,11 @@ def label(request: Request) -> Json:
     pictures = request.camera.learner.library.follow(names)
     if not pictures:
         return {"message": "Nothing was labelled: the pictures had been moved or deleted elsewhere."}
-    answer = labelled(request, pictures, chosen_name(request, pictures[0].question))
+    answer = _labelled(request, pictures, _chosen_name(request, pictures[0].question))
     return answer | {"message": answer["message"] + _skipped(len(set(names)) - len(pictures))}
 
 
-def chosen_name(request: Request, question: str) -> str:
+def _chosen_name(request: Request, question: str) -> str:
     """Return the `name` to label with. A button marks it as `existing`, and must not bring back a lost class."""
     name = request.text("name")
     if request.body.get("existing") and name not in map(printable, editing.pictures_of(request.camera, question)):
@@ -77,7 +78,7 @@ def chosen_name(request: Request, question: str) -> str:
     return name
 
 
-def labelled(request: Request, pictures: Sequence[Picture], typed: str) -> Json:
+def _labelled(request: Request, pictures: Sequence[Picture], typed: str) -> Json:
     """Give pictures of one question this label instead of any other. `undo` is the request that takes it back."""
     learner = request.camera.learner
     library = learner.library
@@ -98,7 +99,7 @@ def labelled(request: Request, pictures: Sequence[Picture], typed: str) -> Json:
     return {"message": message + _skipped(len(differing) - len(moved)), "name": name, "undo": undo}
 
 
-def stored(request: Request, jpeg: bytes, question: str, taken_at: float) -> Picture:
+def _stored(request: Request, jpeg: bytes, question: str, taken_at: float) -> Picture:
     """Return the library's picture of a frame, which is added if there is none."""
     learner = request.camera.learner
     same = find_same(learner.library, jpeg, question, taken_at)
@@ -127,10 +128,10 @@ def keep(request: Request) -> Json:
         raise ValueError("The picture is blank, so it was not kept.")
     if region is None or shown is None or region not in shown.jpegs:
         raise ValueError("Nothing was labelled: the camera no longer has that picture. Try again.")
-    name = request.text("name", "") and chosen_name(request, region.question)
-    picture = stored(request, shown.jpegs[region], region.question, shown.at)
+    name = request.text("name", "") and _chosen_name(request, region.question)
+    picture = _stored(request, shown.jpegs[region], region.question, shown.at)
     if name:
-        return labelled(request, [picture], name) | {"picture": request.url_of(picture)}
+        return _labelled(request, [picture], name) | {"picture": request.url_of(picture)}
     return {"html": views.single_row(picture, request.url_of)}
 
 
@@ -188,17 +189,17 @@ def correct_visit(request: Request) -> Json:
     camera = request.camera
     if (visit := camera.visits.get(request.number("visit"))) is None or not visit.size:
         raise ValueError("This picture is gone.")
-    name = chosen_name(request, visit.question)
+    name = _chosen_name(request, visit.question)
     with Image.open(BytesIO(camera.visits.picture(visit))) as picture:
         jpeg = jpeg_of(cut(picture, visit.focus), QUALITY)
-    answer = labelled(request, [stored(request, jpeg, visit.question, visit.at)], name)
-    set_label(camera, visit.number, answer["name"])
+    answer = _labelled(request, [_stored(request, jpeg, visit.question, visit.at)], name)
+    _set_label(camera, visit.number, answer["name"])
     if answer["undo"]:
         answer["undo"] |= {"visit": str(visit.number), "label": visit.label}
     return answer
 
 
-def set_label(camera: Camera, number: int, label: str) -> None:
+def _set_label(camera: Camera, number: int, label: str) -> None:
     camera.visits.change(lambda each: replace(each, label=label) if each.number == number else each)
 
 
@@ -224,7 +225,7 @@ def undo(request: Request) -> Json:
     counts = {label: len(library.label(each, label)) for label, each in names.items()}
     done = [_described(label, count) for label, count in counts.items() if count]
     if done and "visit" in request.body:
-        set_label(request.camera, request.number("visit"), request.text("label"))
+        _set_label(request.camera, request.number("visit"), request.text("label"))
     message = f"Undone: {', and '.join(done)}." if done else "Nothing was undone."
     skipped = len(labels) - sum(counts.values())
     if skipped:

@@ -14,14 +14,14 @@ from bitfleet.datasets.picture_file import read_picture
 from bitfleet.edge.camera.camera import Camera
 from bitfleet.edge.camera.changes import within
 from bitfleet.edge.camera.editing import Confirmation
-from bitfleet.edge.camera.frames import at_full_size
+from bitfleet.edge.camera.frames import at_full_size, jpeg_of
 from bitfleet.edge.camera.library import Picture
 from bitfleet.edge.camera.view import View
-from bitfleet.edge.camera.watching import QUALITY, SIDE, cut, jpeg_of
+from bitfleet.edge.camera.watching import QUALITY, SIDE, cut
 from bitfleet.edge.settings.camera import ALL, Region
 
-# --- Live ---
-# The live pictures. They are remembered for a while, so that a tap labels the frame that was on the screen.
+# --- The live pictures ---
+# They are remembered for a while, so that a tap labels the frame that was on the screen.
 
 LIVE: Final = "live"
 LIVE_SIDE: Final = 800

@@ -26,7 +26,7 @@ def _choose(request: Request, key: str, value: Any) -> None:
     request.camera.do(partial(request.camera.choose, key, value))
 
 
-def save_region(request: Request) -> Json:
+def _save_region(request: Request) -> Json:
     """Add a region, or change the one named `old`. It is named after its question unless it has a `name`."""
     old = None if request.body.get("old") is None else request.text("old")
     question = request.text("question")
@@ -42,7 +42,7 @@ def save_region(request: Request) -> Json:
     return {"message": "Saved.", "question": region.question}
 
 
-def remove_region(request: Request) -> Json:
+def _remove_region(request: Request) -> Json:
     name = request.text("name")
     regions = request.camera.choices.config.regions
     if name not in regions:
@@ -52,13 +52,13 @@ def remove_region(request: Request) -> Json:
     return {"message": "Region removed. Its labelled pictures are kept."}
 
 
-def delete_question(request: Request) -> Json:
+def _delete_question(request: Request) -> Json:
     question = request.text("question")
     deleted = request.camera.do(partial(editing.delete_question, request.camera, question, request.confirmation))
     return {"message": f"Deleted the question and {plural(deleted, 'picture')}."}
 
 
-def set_camera(request: Request) -> Json:
+def _set_camera(request: Request) -> Json:
     """Add a camera, or remove it if `source` is empty. The page cannot name folders or commands on the device."""
     name = request.text("name").strip()
     source = request.text("source").strip()
@@ -80,7 +80,7 @@ def set_camera(request: Request) -> Json:
     return {"message": "Camera saved." if source else "Camera removed. Its labelled pictures are kept."}
 
 
-def set_broker(request: Request) -> Json:
+def _set_broker(request: Request) -> Json:
     """Set the broker, or remove it if `url` is empty."""
     typed = request.text("url").strip()
     url = broker(typed if "://" in typed or not typed else f"mqtt://{typed}")
@@ -93,7 +93,7 @@ def set_broker(request: Request) -> Json:
     return {"message": "Broker saved." if url else "Broker removed."}
 
 
-def send_pictures(request: Request) -> Json:
+def _send_pictures(request: Request) -> Json:
     _choose(request, "mqtt_pictures", request.body.get("on"))
     return {"message": "The broker gets a picture of each visit." if request.body["on"] else "No pictures are sent."}
 
@@ -106,7 +106,7 @@ RUN: Final = secrets.token_hex(8)
 """Tells an open page that the camera has restarted, and so have its counters."""
 
 
-def now(request: Request) -> Json:
+def _now(request: Request) -> Json:
     camera = request.camera
     config = request.camera.choices.config
     states = camera.states
@@ -163,7 +163,7 @@ def _of_question(request: Request, question: str) -> Json:
 
 
 ROUTES: Final[Mapping[tuple[str, str], Callable[[Request], Json]]] = {
-    ("GET", "now"): now,
+    ("GET", "now"): _now,
     ("GET", "rows"): labelling.rows,
     ("GET", "accuracy"): labelling.accuracy,
     ("GET", "classes"): labelling.classes,
@@ -177,10 +177,10 @@ ROUTES: Final[Mapping[tuple[str, str], Callable[[Request], Json]]] = {
     ("GET", "history"): labelling.history,
     ("POST", "correct"): labelling.correct_visit,
     ("POST", "clear-history"): labelling.clear_history,
-    ("POST", "region"): save_region,
-    ("POST", "remove-region"): remove_region,
-    ("POST", "delete-question"): delete_question,
-    ("POST", "camera"): set_camera,
-    ("POST", "broker"): set_broker,
-    ("POST", "send-pictures"): send_pictures,
+    ("POST", "region"): _save_region,
+    ("POST", "remove-region"): _remove_region,
+    ("POST", "delete-question"): _delete_question,
+    ("POST", "camera"): _set_camera,
+    ("POST", "broker"): _set_broker,
+    ("POST", "send-pictures"): _send_pictures,
 }

@@ -87,7 +87,7 @@ def _grouped(x_NI: Float32, rows_M: Int64, least: int = MIN_ROWS) -> list[Int64]
     return [rows_M[group] for group in groups(x_NI[rows_M], count)] if len(rows_M) else []
 
 
-# --- Views ---
+# --- HTML ---
 # The parts of the page that the device draws as HTML. All text from users goes through `escape`.
 
 UrlOf = Callable[[Picture], str]

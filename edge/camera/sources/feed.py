@@ -12,6 +12,7 @@ from typing import Final, Self
 
 from PIL import Image
 
+from bitfleet.common.number_formats import span
 from bitfleet.common.threads import running_thread
 from bitfleet.datasets.fit import Size, turned_size
 from bitfleet.edge.camera.connections import CameraError, LoginRejected
@@ -187,7 +188,7 @@ class Feed:
             return None
         except DamagedFrame as error:
             self._damage = str(error)
-            self._damaged = self._damaged + 1
+            self._damaged += 1
             return None
         self._damaged = 0
         if least_size:
@@ -217,8 +218,8 @@ class Feed:
             except LoginRejected as error:
                 rejections = 0 if self.last_frame_s > began_s else rejections
                 pause_s = REJECTED_S[min(rejections, len(REJECTED_S) - 1)]
-                rejections = rejections + 1
-                self._failure = f"{error}; the next try is after {pause_s / 60:.0f} minutes or a restart"
+                rejections += 1
+                self._failure = f"{error}; the next try is after {span(pause_s)} or a restart"
             except CameraError as error:
                 self._failure = str(error)
             except Exception as error:  # noqa: BLE001 (its text may quote a password, so only its place is logged)

@@ -17,6 +17,9 @@ from bitfleet.datasets.class_folders import PICTURES, files_below
 from bitfleet.edge.camera.connections import CameraError
 from bitfleet.edge.camera.frames import MAX_BYTES, Frames, decode
 
+log = logging.getLogger(__name__)
+
+
 # --- Seen files ---
 # Remembers which files of a camera's folder have been seen, also across a restart.
 #
@@ -103,7 +106,6 @@ def _encode(files: dict[str, Seen]) -> bytes:
 
 # --- New pictures ---
 
-log = logging.getLogger(__name__)
 
 PAUSE_S: Final = 0.5
 BUSY: Final = 0.1
@@ -112,9 +114,6 @@ RECENT_S: Final = 60.0
 """A file of this age is new even in an archive, or on a share that has just been mounted."""
 _MOST_AT_ONCE: Final = 500
 """More pictures than this between two scans are an archive that was moved or mounted here."""
-
-Stamp = tuple[int, int]
-"""A file's modification time in nanoseconds, and its size."""
 
 
 class Folder:

@@ -25,6 +25,9 @@ from bitfleet.edge.inference.sources import FrameFormat
 from bitfleet.edge.settings.camera import ALL, CameraConfig, program_name
 from bitfleet.edge.system.processor_time import keeping_descendants_time
 
+log = logging.getLogger(__name__)
+
+
 BOARD_FORMAT: Final = FrameFormat(640, 480, "yuv420p")
 """Rows of 640 bytes need no padding on any board."""
 JETSON: Final = (
@@ -139,13 +142,11 @@ class _Reader:
         return frame
 
 
-# --- Pi ---
-# A Raspberry Pi's own camera, and which part of its sensor is read.
+# --- A Raspberry Pi's own camera, and which part of its sensor is read ---
 #
 # `rpicam-vid` picks the sensor mode that is nearest to the size of the frames. The small modes of Camera Modules 2 and
 # 3 read only the middle of the sensor, so the mode has to be named.
 
-log = logging.getLogger(__name__)
 
 PI_PROGRAM: Final = "rpicam-vid"
 USUAL_MODE: Final = (1640, 1232)

@@ -5,10 +5,19 @@ import time
 from functools import partial
 from typing import Final
 
-from bitfleet.edge.camera import frames as jpeg
+from bitfleet.common.number_formats import span
 from bitfleet.edge.camera import http_client
 from bitfleet.edge.camera.connections import CameraError
-from bitfleet.edge.camera.frames import FIRST_FRAME_S, MAX_BYTES, STALL_S, Frames, Patience, decode
+from bitfleet.edge.camera.frames import (
+    FIRST_FRAME_S,
+    JPEG_START,
+    MAX_BYTES,
+    STALL_S,
+    Frames,
+    JpegSplitter,
+    Patience,
+    decode,
+)
 from bitfleet.edge.camera.http_client import Response
 from bitfleet.edge.camera.sources import stream
 
@@ -32,7 +41,7 @@ def frames(url: str, every_s: float, *, decode_all: bool = False) -> Frames:
             kind = _kind(head, response)
             if kind == "video":
                 yield from stream.of_response(response, head, url, decode_all=decode_all)
-            splitter = jpeg.Splitter()
+            splitter = JpegSplitter()
             piece = head
             count = 0
             while piece:
@@ -43,7 +52,7 @@ def frames(url: str, every_s: float, *, decode_all: bool = False) -> Frames:
                     count += 1
                     yield partial(decode, data)
                 if len(splitter.pending) > MAX_BYTES or patience.waited_s > FIRST_FRAME_S:
-                    limits = f"{FIRST_FRAME_S:g} s and {MAX_BYTES >> 20} MB"
+                    limits = f"{span(FIRST_FRAME_S)} and {MAX_BYTES >> 20} MB"
                     raise CameraError(f"{response.host} did not finish a picture in {limits}")
                 piece = response.read(timeout_s=patience.timeout_s(stall_s))
         if not count:
@@ -71,9 +80,9 @@ def _kind(head: bytes, response: Response) -> str:
     declared = response.headers.get("Content-Type", "").lower()
     length = response.headers.get("Content-Length", "")
     is_file = length.isdecimal() and int(length) <= MAX_BYTES
-    if head.startswith(_OTHER_PICTURES) or (is_file and head.startswith(jpeg.START)):
+    if head.startswith(_OTHER_PICTURES) or (is_file and head.startswith(JPEG_START)):
         return "picture"
-    if "multipart" in declared or _after_text(head).startswith(jpeg.START):
+    if "multipart" in declared or _after_text(head).startswith(JPEG_START):
         return "jpegs"
     if head.startswith(b"#EXTM3U") or any(part in declared for part in _VIDEO_TYPES):
         return "video"

@@ -10,13 +10,12 @@ from paho.mqtt.client import MQTTMessage
 from paho.mqtt.enums import MQTTErrorCode
 
 from bitfleet.common.urls import without_pin
-from bitfleet.edge.camera.connections import CameraError, LoginRejected, client_for, reason_for
+from bitfleet.edge.camera.connections import LOGIN_REJECTIONS, CameraError, LoginRejected, client_for, reason_for
 from bitfleet.edge.camera.frames import MAX_BYTES, Frames, decode
 from bitfleet.edge.connection.mqtt import Address
 
 KEEP_ALIVE_S: Final = 4
 """A dead connection is noticed within twice this time."""
-REJECTIONS: Final = ("Bad user name or password", "Not authorized")
 
 
 def frames(url: str, last: dict[str, int]) -> Frames:
@@ -31,7 +30,7 @@ def frames(url: str, last: dict[str, int]) -> Frames:
 
     def subscribe(_client: Any, _data: Any, _flags: Any, reason: Any, _properties: Any) -> None:
         if reason.is_failure:
-            kind = LoginRejected if str(reason) in REJECTIONS else CameraError
+            kind = LoginRejected if str(reason) in LOGIN_REJECTIONS else CameraError
             raise kind(f"broker {address} rejected the connection: {reason}")
         client.subscribe(topic)
 

@@ -79,7 +79,7 @@ class Video:
 
     def _at_key_frame(self, packet: Packet, now_s: float) -> list[av.VideoFrame]:
         is_frequent = now_s - self._key_at_s <= KEY_GAP_S
-        self._key_frames = self._key_frames + 1
+        self._key_frames += 1
         self._key_at_s = now_s
         self._still_bytes = self._largest_bytes
         self._largest_bytes = 0

@@ -49,11 +49,11 @@ READ_RECORDS: Final = 1024
 """How many records are loaded into memory at a time."""
 SUFFIX: Final = ".features"
 SUMS_SUFFIX: Final = ".sums"
-"""Ends the names of the files beside a cache that have sums of its features (`fold_sums`)."""
+"""Ends the names of the files beside a cache that have sums of its features (`sums`)."""
 SENT_SUFFIX: Final = ".sent"
-"""The same for the sums that were sent (`sent_sums`)."""
+"""The same for the sums that were sent."""
 NOISE_SUFFIX: Final = ".noise"
-"""Replaces `SUFFIX` for the features of noise (`held_out_unknown`)."""
+"""Replaces `SUFFIX` for the features of noise (`evaluation.with_unknown`)."""
 UNUSED_SHARE: Final = 0.25
 """The share of unused records above which the file is rewritten."""
 SPARE_FILES: Final = DEFAULT_RUNG_COUNT
@@ -74,7 +74,7 @@ class Features:
         groups: the pictures' groups, if they are files.
         copies_NT: the rows of each picture's turned copies, or −1. Those of its `turns_N` go into its sums.
         file: the cache file.
-        unknown_rows_M: the rows of the pictures that validation counts as `unknown` (`held_out_unknown`).
+        unknown_rows_M: the rows of the pictures that validation counts as `unknown` (`evaluation.with_unknown`).
     """
 
     records: npt.NDArray[Any]

@@ -27,12 +27,11 @@ from bitfleet.edge.inference.classifier.evaluation import evaluate, judged
 from bitfleet.edge.inference.classifier.feature_cache import Features, cache_in, features_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.flipped_copies import probe_of, with_copies
-from bitfleet.edge.inference.classifier.learner import SiteLearner
-from bitfleet.edge.inference.classifier.own_classifier import Personalizer, unlabelled_features
+from bitfleet.edge.inference.classifier.learner import Personalizer, SiteLearner
 from bitfleet.edge.inference.classifier.picture_checks import checked_for_copies
 from bitfleet.edge.inference.classifier.sums import encode_upload, total_sums
 from bitfleet.edge.inference.classifier.trainer import with_one
-from bitfleet.edge.inference.classifier.unlabelled import model_labelled_sums
+from bitfleet.edge.inference.classifier.unlabelled import model_labelled_sums, unlabelled_features
 from bitfleet.edge.inference.kernel_choice import chosen_session
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.storage.held_out_files import read_classifiers

@@ -21,8 +21,8 @@ from bitfleet.protocol.classifier.sums_patch import MAX_RANK, Patch, SumsUpload,
 from bitfleet.protocol.errors import Malformed, RemoteProtocolError
 from bitfleet.protocol.wire.messages import StoredSums
 
-# --- Fold sums ---
-# The sums of each fold of a device's pictures, kept in files so that a new label does not add up all of them again.
+# --- The sums of each fold ---
+# They are kept in files, so that a new label does not add up all of them again.
 #
 # A file names the pictures that it has. Those that were added since are summed on top, and the file is only rewritten
 # when they are many, which spares the SD card. If any of its pictures has changed, the fold is summed again.
@@ -110,8 +110,8 @@ def _earlier_checksum(arrays: Arrays) -> int:
     return checksum
 
 
-# --- Sent sums ---
-# The sums that a device has sent, from which it makes the patch for the next ones (BF-292).
+# --- The sums that were sent ---
+# From these, a device makes the patch for the next ones (BF-292).
 #
 # Each set is a file beside the feature cache, named by its digest. It has the bytes that were sent, so a label writes a
 # few kilobytes. A patch names its base. A new chain begins when one has grown long, or has a deleted picture in it.

@@ -24,7 +24,7 @@ import numpy.typing as npt
 
 from bitfleet.datasets import Dataset
 from bitfleet.datasets.dataset import split_numbers
-from bitfleet.edge.inference.classifier.feature_model import BATCH, Extractor, Scale  # noqa: F401 (their old place)
+from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.training.task import (
     SPLIT_SEED,

@@ -1,4 +1,4 @@
-"""Label a device's unlabelled pictures with the top rung, and sum a lower rung's features under these labels."""
+"""A device's unlabelled pictures: their features for its own guesses, and their sums under a teacher's labels."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -9,6 +9,7 @@ from typing import Final, cast
 import numpy as np
 
 from bitfleet.datasets.fit import Colours
+from bitfleet.datasets.site_pictures import Sample
 from bitfleet.datasets.source import StoredFiles
 from bitfleet.datasets.source_layout import unlabelled_files
 from bitfleet.edge.inference.classifier.feature_cache import BLOCK, FeatureCache
@@ -18,10 +19,32 @@ from bitfleet.edge.storage.files import CAMERA_FOLDER
 from bitfleet.edge.storage.held_out_files import read_classifiers
 from bitfleet.edge.training.task import Teaching
 from bitfleet.protocol.classifier import feature_sums, held_out, model_labelled
-from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.model.precision import Float32, UInt8
 
-FOLDER: Final = "unlabelled"
+GUESSED_FOLDER: Final = "guessed"
+TAUGHT_FOLDER: Final = "unlabelled"
 """The caches of these pictures, in the work folder."""
+
+
+def unlabelled_features(
+    sample: Sample, model: FeatureModel, folder: Path, progress: Callable[[float], None], *, lacks_energy: bool
+) -> UInt8 | Float32:
+    """Return the stored features [U, I] of the readable pictures. Without energy, only those that are cached.
+
+    Raises:
+        OSError, ModelRefused: the disk is full, or the model does not run.
+    """
+    if not (sample.paths or (folder / GUESSED_FOLDER).exists()):
+        return np.empty((0, 0), np.uint8)
+    pictures = StoredFiles(sample.paths)
+    stamps = pictures.stamps()
+    (folder / GUESSED_FOLDER).mkdir(exist_ok=True)
+    cache = FeatureCache(folder / GUESSED_FOLDER, model, folder.parent / CAMERA_FOLDER)
+    for start in () if lacks_energy else range(0, len(stamps), BLOCK):
+        _fill(cache, model, pictures, range(start, min(start + BLOCK, len(stamps))), stamps)
+        progress(min(1.0, (start + BLOCK) / len(stamps)))
+    cache.forget_all_but(set(stamps))
+    return np.asarray(cache.find(stamps)[1]["values"])
 
 
 def model_labelled_sums(
@@ -32,8 +55,9 @@ def model_labelled_sums(
     progress: Callable[[float], None],
     fleet: Sequence[str] = (),
 ) -> bytes:
-    """Return the encoded sums, or nothing if no picture is readable. Features are cached below the work `folder`.
+    """Label pictures with the top rung, and sum a lower rung's features under these labels.
 
+    Returns the encoded sums, or nothing if no picture is readable. Features are cached below the work `folder`.
     Pictures for which the time does not suffice are left for the next task. `fleet` has the fleet's class names.
 
     Raises:
@@ -43,8 +67,10 @@ def model_labelled_sums(
     pictures = StoredFiles(_some(files, teaching.pictures))
     stamps = pictures.stamps()
     teacher = FeatureModel(Path(teaching.model))
-    (folder / FOLDER).mkdir(exist_ok=True)
-    caches = {each: FeatureCache(folder / FOLDER, each, folder.parent / CAMERA_FOLDER) for each in (teacher, student)}
+    (folder / TAUGHT_FOLDER).mkdir(exist_ok=True)
+    caches = {
+        each: FeatureCache(folder / TAUGHT_FOLDER, each, folder.parent / CAMERA_FOLDER) for each in (teacher, student)
+    }
     until_s = time.monotonic() + teaching.seconds
     for start in range(0, len(stamps), BLOCK):
         if time.monotonic() < until_s:

@@ -24,8 +24,7 @@ from bitfleet.datasets.groups import Groups, groups_of
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.edge.inference.classifier.feature_cache import Features
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.learner import SiteLearner
-from bitfleet.edge.inference.classifier.own_classifier import Personalizer
+from bitfleet.edge.inference.classifier.learner import Personalizer, SiteLearner
 from bitfleet.protocol.classifier import confidence, ridge
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
 from bitfleet.protocol.classifier.linear import LinearClassifier

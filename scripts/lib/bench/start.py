@@ -19,8 +19,7 @@ from bench.harness import finish, limited, options, progress, scratch
 from bench.unknown import Trial, codes_of, run_backbone
 from bitfleet.edge.inference.classifier.feature_cache import Features, sums_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.inference.classifier.learner import SiteLearner
-from bitfleet.edge.inference.classifier.own_classifier import Personalizer
+from bitfleet.edge.inference.classifier.learner import Personalizer, SiteLearner
 from bitfleet.protocol.classifier import confidence, ridge
 from bitfleet.protocol.classifier.linear import LinearClassifier
 from bitfleet.protocol.classifier.regions import noise_pictures

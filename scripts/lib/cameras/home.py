@@ -17,7 +17,7 @@ from playwright.sync_api import Page, ViewportSize
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.edge.camera import status
 from bitfleet.edge.camera.changes import SETTLE_S
-from bitfleet.edge.camera.watching import jpeg_of
+from bitfleet.edge.camera.frames import jpeg_of
 from bitfleet.edge.system.first_boot import to_toml
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.simulation.local.processes import Children, bitfleet_command

@@ -27,8 +27,8 @@ from bitfleet.datasets.source import in_fleet
 from bitfleet.edge.agent.birth import fitting
 from bitfleet.edge.agent.classes import open_question
 from bitfleet.edge.inference.classifier.feature_cache import BLOCK
+from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.inference.classifier.feature_tasks import answer
-from bitfleet.edge.inference.classifier.trainer import Extractor
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.training.process import FeaturesRequest

@@ -13,7 +13,7 @@ from scipy.cluster.hierarchy import fcluster, ward
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.datasets.groups import Groups
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.camera.classifier import DAY_S, AccuracyHistory, Classifier, Labelled, fit
+from bitfleet.edge.camera.classifier import AccuracyHistory, Classifier, Labelled, fit
 from bitfleet.edge.camera.learning import NO_MODEL, Learner
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.camera.model import Model
@@ -27,6 +27,7 @@ from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.held_out import HeldOut
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
+from bitfleet.protocol.costs.budget import DAY_S
 
 pytestmark = pytest.mark.quick
 CENTRES = dict(zip("abcd", np.random.default_rng(0).uniform(0, 1, (4, 64)) ** 4, strict=True))

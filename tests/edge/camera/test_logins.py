@@ -140,7 +140,7 @@ def test_a_rejected_login_is_tried_once_and_again_after_a_long_pause(monkeypatch
     logins = []
     with serving(guarded(SHA256, logins)) as url:
         with reading(url := url.replace("//", "//admin:wrong@")) as running:
-            assert "wrong" not in says(running, "check the user name and password; the next try is after 10 minutes")
+            assert "wrong" not in says(running, "check the user name and password; the next try is after 10 min")
         assert len(logins) == 2
         with pytest.raises(LoginRejected, match=r"^127\.0\.0\.1:\d+ responds with status 401"):
             post(url, b"{}", "application/json", 60)
@@ -157,7 +157,7 @@ def test_brokers_and_programs_are_not_asked_again_either(tmp_path: Path) -> None
     with subprocess.Popen(["mosquitto", "-c", settings], stderr=subprocess.DEVNULL, env=path) as mosquitto:
         try:
             with reading(f"mqtt://me:wrong@127.0.0.1:{port}/cat") as running:
-                says(running, "after 5 minutes")
+                says(running, "after 5 min")
         finally:
             mosquitto.kill()
     with reading(command=["sh", "-c", "echo 401 Unauthorized >&2"]) as running:

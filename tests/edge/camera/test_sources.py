@@ -32,7 +32,7 @@ from support.servers.programs import needs
 
 from bitfleet.edge.camera import frames, http_client
 from bitfleet.edge.camera.connections import CameraError
-from bitfleet.edge.camera.frames import DamagedFrame, Frames, Splitter, decode
+from bitfleet.edge.camera.frames import DamagedFrame, Frames, JpegSplitter, decode
 from bitfleet.edge.camera.sources import choose, feed, folder, program, snapshot, stream, usb
 from bitfleet.edge.settings.camera import CameraConfig
 
@@ -111,7 +111,7 @@ def test_jpegs_are_found_wherever_a_stream_is_cut_into_pieces() -> None:
     picture("blue").save(file := BytesIO(), "JPEG", comment=jpeg(picture("red")))  # like a thumbnail
     data = (b"\r\n\xff--" + file.getvalue()) * 3
     for size in (1, 2, 3, 1000, len(data)):
-        splitter = Splitter()
+        splitter = JpegSplitter()
         found = [each for at in range(0, len(data), size) for each in splitter.add(data[at : at + size])]
         assert found == [file.getvalue()] * 3
 

@@ -13,8 +13,9 @@ from support.servers.mqtt_client import eventually
 from bitfleet.edge.camera import editing, view, visits
 from bitfleet.edge.camera.camera import Camera
 from bitfleet.edge.camera.choices import Choices
-from bitfleet.edge.camera.visits import DAY_S, Answer, Subject, Visits, advanced
+from bitfleet.edge.camera.visits import Answer, Subject, Visits, advanced
 from bitfleet.edge.settings.camera import ALL, CameraConfig
+from bitfleet.protocol.costs.budget import DAY_S
 
 NOW = 1.8e9
 

@@ -8,7 +8,7 @@ from support.commands.edge_support import PICTURES, SPEC, export, slot_of
 from bitfleet.datasets import DataError
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.edge.inference.answers import Answer, Classifier, Skipped, Tally
-from bitfleet.edge.inference.classifier.trainer import Extractor
+from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.inference.runtime import ModelSlot, Runtime, Serving
 from bitfleet.edge.inference.session import session_of, verified_session
 from bitfleet.edge.inference.sources import Item

@@ -10,7 +10,8 @@ import torch
 from torch.nn import functional
 
 from bitfleet.datasets import Dataset
-from bitfleet.edge.inference.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Extractor, descend, judge, with_one
+from bitfleet.edge.inference.classifier.feature_model import Extractor
+from bitfleet.edge.inference.classifier.trainer import MOMENTUM, WEIGHT_DECAY, descend, judge, with_one
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.training import hyperparameters
 from bitfleet.edge.training.process import Trainer, TrainerLimits, TrainingRequest

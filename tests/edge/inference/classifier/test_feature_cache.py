@@ -14,7 +14,7 @@ from bitfleet.datasets import DataError, load
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import in_fleet
 from bitfleet.edge.inference.classifier.feature_cache import BLOCK, FeatureModel, Features, _PixelIndex, features_of
-from bitfleet.edge.inference.classifier.trainer import Extractor
+from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.export.check import export_model
 from bitfleet.protocol.classifier.feature_sums import fold_of
 from bitfleet.protocol.model.initial import initial_tensors
