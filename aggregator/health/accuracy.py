@@ -56,7 +56,7 @@ class Incident:
 
 def current_incident(session: JobSession, context: JobContext) -> Incident | None:
     """Find a job's most serious incident. Leaf aggregators have none, because the root evaluates versions."""
-    if context.fleet.root is not None:
+    if not context.fleet.peers.evaluates_versions:
         return None
     if fall := ratings.released_fall(session, context):
         return _explain_drop(session, context, Kind.ACCURACY_FELL, fall, ratings.began_with(session, fall))

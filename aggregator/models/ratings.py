@@ -156,7 +156,7 @@ def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
     return None
 
 
-def save_reports(session: JobSession, context: JobContext, *, is_whole_fleet: bool = True) -> None:
+def save_reports(session: JobSession, context: JobContext) -> None:
     """Save the devices' evaluation of their version, before reports on a new version replace it."""
     if found := _reported(session, context):
         if _held_back(found) != _compared_on(session):  # a second day usually lowers the figure, and that is no fall
@@ -167,7 +167,7 @@ def save_reports(session: JobSession, context: JobContext, *, is_whole_fleet: bo
         model = session.get_one(Model, rating.version)
         model.rated_accuracy = rating.accuracy
         model.rated_pictures = rating.pictures
-        if is_whole_fleet:
+        if context.fleet.peers.evaluates_versions:
             scores.store_validated(model, found.validated)
 
 

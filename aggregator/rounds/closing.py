@@ -1,6 +1,6 @@
 """Close a round: wait for its updates, merge them, and check, export and announce the new version."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, replace
 from typing import Final
 
@@ -67,7 +67,7 @@ def offline_devices(session: JobSession, tasks: ColumnElement[bool]) -> set[str]
 
 
 def _gone_devices(session: JobSession, context: JobContext, tasks: ColumnElement[bool]) -> set[str]:
-    """Like `offline_devices`, but only devices past their grace period. Their updates still count if they arrive in time."""
+    """Like `offline_devices`, but only those past their grace period. Updates that arrive in time still count."""
     return {name for name in offline_devices(session, tasks) if not context.fleet.presence.grace_left_s(name)}
 
 
@@ -337,17 +337,24 @@ def merge(context: JobContext, current: Round) -> bool:
 def validate(context: JobContext, current: Round) -> bool:
     """VALIDATING → COMMITTED if all exports pass their check and the gate accepts the candidate, or → ROLLED_BACK."""
     masked.discard(context, current)
+    commit_or_fail(context, current, kinds.of_round(current).commit)
+    return True
+
+
+def commit_or_fail(
+    context: JobContext, current: Round, commit: Callable[[JobContext, Round, Model], Rejection | None]
+) -> None:
+    """Call `commit` with the round's base. The round ends without a version if that rejects it, or a file is faulty."""
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
     try:
-        rejection = kinds.of_round(current).commit(context, current, base)
+        rejection = commit(context, current, base)
     except (BlobError, ModelError, ExportError) as error:
         abort(context, f"validation failed: {error}")
-        return True
+        return
     if rejection is not None:
         harm = asdict(rejection.harm) if rejection.harm else None
         fail(context, RoundState.ROLLED_BACK, rejection.note, rejection.ending, harm)
-    return True
 
 
 def announce(context: JobContext, current: Round) -> bool:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection
 from contextlib import nullcontext
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import exports, ratings, scores, versions
 from bitfleet.aggregator.planner.waits import Ending
@@ -39,8 +40,7 @@ def release(
     stages.require_move(base, Stage.RELEASED)
     is_move = context.move is not None and context.move.backbone == made.backbone
     job = context.configured_job if is_move else context.job
-    made.precisions = job.top_precisions if made.is_top else [made.rung]
-    made.is_approved = False
+    _prepare_release(made, job)
     kept = exports.for_release(context, made, made.precisions)
     with context.store.reading() as session:
         goes_back = base.on_trial and stored_models.was_released(session, made.backbone)
@@ -72,14 +72,19 @@ def release(
 
 def adopt(context: JobContext, current: Round, made: Model, base: Model, files: Collection[ModelFile]) -> None:
     """VALIDATING → COMMITTED on a leaf: offer devices the root's version, with the root's files and scores."""
-    made.precisions = context.job.top_precisions if made.is_top else [made.rung]
-    made.is_approved = False
+    _prepare_release(made, context.job)
     made.missing = {}
-    with releasing(context, made, files, is_own=False) as session:
+    with releasing(context, made, files) as session:
         stages.retire(session, version=base.version)
         scores.store_for(session, made.backbone, made.scores)
         candidates.forget_others(session)
         decisions.offer_rungs(session, context, current.number, made)
+
+
+def _prepare_release(made: Model, job: Job) -> None:
+    """Give a version the precisions that devices may run it at. Only a candidate counts as approved."""
+    made.precisions = job.top_precisions if made.is_top else [made.rung]
+    made.is_approved = False
 
 
 def _missing(session: JobSession, context: JobContext, base: Model) -> dict[str, int]:

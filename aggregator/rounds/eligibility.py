@@ -4,7 +4,6 @@ import logging
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from itertools import groupby
 from operator import attrgetter
 
@@ -23,7 +22,6 @@ from bitfleet.aggregator.planner.rungs.reasons import NoPrecision
 from bitfleet.aggregator.planner.selection import ROUTINE, Exclusions, exclusions, may_take_part
 from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.rounds import kinds
-from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.scheduler import balance, snapshot, tasks
 from bitfleet.aggregator.scheduler.tasks import at_work, declined, newest_round, tasks_of
 from bitfleet.aggregator.scheduler.view import FleetView
@@ -46,10 +44,6 @@ class _Circumstances:
     now: float
     rows: Mapping[str, Device]
 
-    @cached_property
-    def _kind(self) -> RoundKind:
-        return kinds.of_job(self.job)[0]
-
     def decline_notes(self, names: Collection[str]) -> Mapping[str, str]:
         return declined(self.session, names)
 
@@ -57,7 +51,7 @@ class _Circumstances:
         return why_no_precision(self.job, device, snapshot.current_profiles(self.session, self.job).offered_to(device))
 
     def why_unable(self, device: DeviceState) -> str:
-        return self._kind.why_unable(self.job, self.rows[device.id])
+        return kinds.main_of(self.job).why_unable(self.job, self.rows[device.id])
 
     def without_classes(self, names: Collection[str]) -> Exclusions:
         found = classes.standing(self.session, self.context)
@@ -71,7 +65,7 @@ class _Circumstances:
         }
 
     def feature_files(self) -> Collection[str] | None:
-        return tasks.feature_files(self.session) if self._kind.trains_classifier else None
+        return tasks.feature_files(self.session) if kinds.main_of(self.job).trains_classifier else None
 
     def accounts(self, names: Collection[str]) -> Mapping[str, Account]:
         """Without a ladder, every round trains, and a budget in watt-hours limits that too."""

@@ -16,7 +16,6 @@ from bitfleet.aggregator.background import NotYet
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.jobs import defaults, shared_job
-from bitfleet.aggregator.merge.global_model import ModelError
 from bitfleet.aggregator.models import classes, exports, versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import closing, kinds, leaves, opening, paths
@@ -26,7 +25,6 @@ from bitfleet.aggregator.rounds.rollback import abort
 from bitfleet.aggregator.scheduler import leaf_ladder
 from bitfleet.aggregator.scheduler.ladder import forgetting, requests
 from bitfleet.aggregator.scheduler.tasks import committed, mean_loss, terms_of, was_put_off
-from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState
 from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.aggregator.transport.leaves.messages import JobState, RootRound, SumNote, Version
@@ -174,18 +172,19 @@ def _take(context: JobContext, version: Version | None) -> bool:
 
 
 def validate(context: JobContext, current: Round) -> bool:
-    """VALIDATING → COMMITTED. Whichever round made it, the root's version is adopted by the job's main kind."""
-    if not current.candidate:
+    """VALIDATING → COMMITTED, with the root's version if the round has one."""
+    if current.candidate:
+        closing.commit_or_fail(context, current, _adopt_version)
+    else:
         with move(context, RoundState.COMMITTED) as (_, moved):
             moved.closed_at = context.fleet.clock()
-        return True
-    with context.store.reading() as session:
-        base = session.get_one(Model, current.base_version)
-    try:
-        kinds.of_job(context.job)[0].adopt(context, current, base, _root(context).files(context.name, current.number))
-    except (BlobError, ModelError) as error:
-        abort(context, f"validation failed: {error}")
     return True
+
+
+def _adopt_version(context: JobContext, current: Round, base: Model) -> None:
+    """Whichever round made it, the job's main kind adopts it."""
+    files = [file for file in _root(context).files(context.name, current.number) if file.digest in context.fleet.blobs]
+    kinds.main_of(context.job).adopt(context, current, base, files)
 
 
 def keep_missing(context: JobContext) -> bool:
@@ -230,7 +229,7 @@ def _catch_up(context: JobContext, root: RootClient, state: JobState, *, is_new:
             Round(
                 job=context.name,
                 number=newest.number,
-                kind=kinds.of_job(context.job)[0].name,
+                kind=kinds.main_of(context.job).name,
                 state=RoundState.VALIDATING,
                 base_version=own.version,
                 opened_at=context.fleet.clock(),

@@ -53,7 +53,7 @@ def available(view: FleetView) -> int:
     arrived late, or the new pictures of a few devices, would never open a round.
     """
     context = view.context
-    if not kinds.of_job(context.job)[0].keeps_sums:
+    if not kinds.main_of(context.job).keeps_sums:
         return sum(view.leaves.values())
     online = context.fleet.peers.online_devices(context.name)
     return sum(max(count, view.leaves.get(name, 0)) for name, count in online.items())
@@ -127,7 +127,7 @@ def take(
         if session.get(LeafSum, (note.round, note.leaf)) is not None:
             return
         asked = session.get(Round, note.round)
-    kind, terms = (kinds.of_round(asked), terms_of(asked)) if asked else (kinds.of_job(context.job)[0], RoundTerms())
+    kind, terms = (kinds.of_round(asked), terms_of(asked)) if asked else (kinds.main_of(context.job), RoundTerms())
     data = b""
     digest = ""
     refusal = ""

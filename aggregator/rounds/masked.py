@@ -109,7 +109,7 @@ def _objection(job: Job, row: Device | None) -> str:
         return "is not a member of the fleet"
     if not row.info_or_blank.helper_key:
         return "is not a helper: set helper_least in its agent's settings"
-    if kinds.of_job(job)[0].helpers_need not in {"", *row.info.codecs}:
+    if kinds.main_of(job).helpers_need not in {"", *row.info.codecs}:
         return "can only add up masks of votes: install a newer agent on it"
     least = row.info.helper_least
     if least > job.least:

@@ -91,17 +91,12 @@ def move(context: JobContext, to: RoundState) -> Iterator[tuple[JobSession, Roun
 
 
 @contextmanager
-def releasing(
-    context: JobContext, made: Model, files: Collection[ModelFile], *, is_own: bool = True
-) -> Iterator[JobSession]:
-    """VALIDATING → COMMITTED with a version for devices. The block offers it to them.
-
-    A version is not the aggregator's own if it comes from a root.
-    """
+def releasing(context: JobContext, made: Model, files: Collection[ModelFile]) -> Iterator[JobSession]:
+    """VALIDATING → COMMITTED with a version for devices. The block offers it to them."""
     with move(context, RoundState.COMMITTED) as (session, moved):
         moved.closed_at = made.made_at = context.fleet.clock()
         if made.is_top:
-            ratings.save_reports(session, context, is_whole_fleet=is_own)
+            ratings.save_reports(session, context)
         session.add(made)
         session.flush()
         exports.register(session, context, made.version, files)

@@ -3,6 +3,7 @@
 A job's strategy names its scheduler. A leaf aggregator follows its root instead.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import ClassVar, Final
 
@@ -23,8 +24,8 @@ from bitfleet.aggregator.storage.tables import FINISHED, Round, RoundCode, Round
 from bitfleet.aggregator.transport.leaves.client import RootClient
 
 
-class InOrder:
-    """Opens the first of the job's kinds of round that is due.
+class Scheduler(ABC):
+    """Chooses a job's next work.
 
     Attributes:
         plans_rungs: whether it works on each rung until that is up to date.
@@ -43,9 +44,9 @@ class InOrder:
         """Whether nothing can be done until `min_devices` are online."""
         return True
 
+    @abstractmethod
     def due(self, view: FleetView) -> Due | None:
         """Return the most urgent work, if there is any."""
-        return next((each for kind in kinds.of_job(view.context.job) for each in kind.due(view)), None)
 
     def must_yield(self, view: FleetView, current: Round) -> bool:  # noqa: ARG002
         """Whether an open round stops waiting for its devices, because other work is due."""
@@ -60,17 +61,28 @@ class InOrder:
         return ""
 
 
-class Masked(InOrder):
+def _first_due(view: FleetView) -> Due | None:
+    return next((each for kind in kinds.of_job(view.context.job) for each in kind.due(view)), None)
+
+
+class InOrder(Scheduler):
+    """Opens the first of the job's kinds of round that is due."""
+
+    def due(self, view: FleetView) -> Due | None:
+        return _first_due(view)
+
+
+class Masked(Scheduler):
     """Solves the top rung's classifier when enough devices have new sums, and follows a move to another network."""
 
     def prepare(self, context: JobContext) -> bool:
         return new_features.follow_levels(context) or super().prepare(context)
 
     def due(self, view: FleetView) -> Due | None:
-        return decisions.prepare_masked_move(view) or super().due(view)
+        return decisions.prepare_masked_move(view) or _first_due(view)
 
 
-class Planned(InOrder):
+class Planned(Scheduler):
     """Asks the planner, which weighs the work of all rungs."""
 
     plans_rungs = True
@@ -99,7 +111,7 @@ class Planned(InOrder):
             return "" if fine_tuning.is_of_use(session, current) else candidates.SUPERSEDED
 
 
-class FollowRoot(InOrder):
+class FollowRoot(Scheduler):
     """A leaf chooses no work: `aggregator.rounds.leaf` opens its root's rounds, and adopts the root's versions."""
 
     extends_rounds = False
@@ -107,12 +119,16 @@ class FollowRoot(InOrder):
     def prepare(self, context: JobContext) -> bool:  # noqa: ARG002
         return False
 
+    def due(self, view: FleetView) -> Due | None:
+        """Find the leaf's own part in the round that its root has opened."""
+        return _first_due(view)
+
     def stops_training(self, session: JobSession, context: JobContext, row: Round) -> bool:  # noqa: ARG002
         state = RootClient.of(context.fleet.peers).state(context.name)
         return state is not None and (state.stops_training or state.training != terms_of(row).first_round)
 
 
-_BY_NAME: Final[Mapping[str, InOrder]] = {
+_BY_NAME: Final[Mapping[str, Scheduler]] = {
     "in_order": InOrder(),
     "masked": Masked(),
     "planned": Planned(),
@@ -120,7 +136,7 @@ _BY_NAME: Final[Mapping[str, InOrder]] = {
 }
 
 
-def of(context: JobContext) -> InOrder:
+def of(context: JobContext) -> Scheduler:
     return _BY_NAME[context.fleet.peers.scheduler or context.job.strategy.scheduler]
 
 

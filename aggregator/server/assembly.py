@@ -61,8 +61,7 @@ def leaf_report(fleet: FleetContext, advertised: str, port: int, host: str) -> L
 def _job_report(context: JobContext) -> LeafJob:
     with context.store.reading() as session:
         now = eligibility.fleet_view(session, context, 0)
-        own = kinds.of_job(context.job)
-        ready = own[0].ready_devices(now) if opening.have_gathered(session, context) else 0
+        ready = kinds.main_of(context.job).ready_devices(now) if opening.have_gathered(session, context) else 0
         in_use = sorted(devices.precisions_in_use(session))
         named = [asdict(each) for each in classes.proposals(session)]
         ladder = leaf_ladder.report(now, ready) if context.job.rungs else None

@@ -213,7 +213,7 @@ def _accept(
     task.state = TaskState.ACCEPTED
     session.add(verdict)
     energy_ledger.book_update(session, context.job, task, manifest, verdict.received_at)
-    accuracy = verdict.accuracy if kinds.of_job(context.job)[0].has_accuracy else 0.0
+    accuracy = verdict.accuracy if kinds.main_of(context.job).has_accuracy else 0.0
     history.add(session, verdict.received_at, task.job, task.device, updates=1, accuracy=accuracy)
     answer(session, context.fleet, task.device, manifest)
     return verdict

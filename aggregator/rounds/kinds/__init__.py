@@ -1,4 +1,4 @@
-"""The kinds of round, one in each file. A new one derives from `RoundKind`; list it here and in a strategy."""
+"""The kinds of round. A new one derives from `RoundKind`; list it here and in a strategy."""
 
 from collections.abc import Mapping
 from dataclasses import fields
@@ -7,7 +7,7 @@ from typing import Any, Final
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.strategies import KindName
 from bitfleet.aggregator.planner.bits.rates import FIXED
-from bitfleet.aggregator.rounds.kinds.base import RoundKind
+from bitfleet.aggregator.rounds.kinds.base import MainKind, RoundKind
 from bitfleet.aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
 from bitfleet.aggregator.rounds.kinds.score import SCORE
 from bitfleet.aggregator.rounds.kinds.solve import SOLVE
@@ -25,21 +25,23 @@ SHARED: Final = frozenset(
     | {"precisions", "allocate", "fleet_j_per_day", "min_per_precision", "medium", "distance_km"}
 )
 """The settings that affect every job."""
-_BY_NAME: Final[Mapping[KindName, RoundKind]] = {
+_MAIN_BY_NAME: Final[Mapping[KindName, MainKind]] = {
     "train": TRAIN,
-    "calibrate": CALIBRATE,
     "vote": VOTE,
     "solve": SOLVE,
     "masked_solve": MASKED_SOLVE,
-    "score": SCORE,
-    "tune": TUNE,
 }
+_BY_NAME: Final[Mapping[KindName, RoundKind]] = {**_MAIN_BY_NAME, "calibrate": CALIBRATE, "score": SCORE, "tune": TUNE}
 _BY_CODE: Final[Mapping[str, RoundKind]] = {kind.name: kind for kind in (TRAIN, CALIBRATE, VOTE, SOLVE, SCORE, TUNE)}
 
 
 def of_job(job: Job) -> tuple[RoundKind, ...]:
     """Return the kinds that a job runs, the most urgent first. The first is its main kind."""
     return tuple(_BY_NAME[name] for name in job.strategy.kinds)
+
+
+def main_of(job: Job) -> MainKind:
+    return _MAIN_BY_NAME[job.strategy.kinds[0]]
 
 
 def of_round(row: Round) -> RoundKind:

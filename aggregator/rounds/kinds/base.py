@@ -218,18 +218,22 @@ class RoundKind(ABC):
 
     # --- leaf aggregators ---
 
-    def ready_devices(self, view: FleetView) -> int:
-        """Count a leaf's devices for which its root should open a round of the job's main kind."""
-        return devices.may_be_available(view.session, view.context.fleet.clock())
-
     def devices_for(self, view: FleetView, base: Model) -> Sequence[Device]:  # noqa: ARG002
         """Select the devices for a round on the ladder. A leaf does so when its root has opened one."""
         return view.ready
 
-    def adopt(self, context: JobContext, current: Round, base: Model, files: Sequence[ModelFile]) -> None:
-        """VALIDATING → COMMITTED on a leaf, with the root's version and its `files`. Only a main kind needs this."""
-        raise NotImplementedError
-
     @abstractmethod
     def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:
         """Check what a leaf has submitted. Raises RemoteProtocolError."""
+
+
+class MainKind(RoundKind):
+    """The first kind of a strategy. A leaf counts its devices for it, and adopts its root's versions with it."""
+
+    def ready_devices(self, view: FleetView) -> int:
+        """Count a leaf's devices for which its root should open such a round."""
+        return devices.may_be_available(view.session, view.context.fleet.clock())
+
+    @abstractmethod
+    def adopt(self, context: JobContext, current: Round, base: Model, files: Sequence[ModelFile]) -> None:
+        """VALIDATING → COMMITTED on a leaf, with the root's version and its `files`. Raises like `commit`."""

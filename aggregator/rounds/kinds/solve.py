@@ -26,7 +26,7 @@ from bitfleet.aggregator.models.version_files import feature_scale, feature_shap
 from bitfleet.aggregator.planner.next_work import can_release
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import committing, gate
-from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
+from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, MainKind, Sum, Tally
 from bitfleet.aggregator.rounds.moves import changed, move
 from bitfleet.aggregator.scheduler import inherited, ladder, tasks
 from bitfleet.aggregator.scheduler.ladder import (
@@ -163,7 +163,7 @@ class _Solution(NamedTuple):
     start: StartClassifier | None = None
 
 
-class Solve(RoundKind):
+class Solve(MainKind):
     """The main kind of a job with a solved classifier."""
 
     name = RoundCode.SOLVE
@@ -358,7 +358,7 @@ class Solve(RoundKind):
     def adopt(self, context: JobContext, current: Round, base: Model, files: Sequence[ModelFile]) -> None:
         made = _solved_version(current, base)
         made.trained = terms_of(current).trained
-        committing.adopt(context, current, made, base, [file for file in files if file.digest in context.fleet.blobs])
+        committing.adopt(context, current, made, base, files)
 
     def ready_devices(self, view: FleetView) -> int:
         if classes.known(view.session) is None:

@@ -28,7 +28,7 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import adaptive_rates, gate
 from bitfleet.aggregator.rounds.kinds import weights
-from bitfleet.aggregator.rounds.kinds.base import Collect, Sum, Tally
+from bitfleet.aggregator.rounds.kinds.base import Collect, MainKind, Sum, Tally
 from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
 from bitfleet.aggregator.rounds.merging import announced_steps
 from bitfleet.aggregator.rounds.moves import ACCEPTING, releasing
@@ -62,7 +62,7 @@ from bitfleet.protocol.model.method import STORED, Method
 from bitfleet.protocol.model.precision import Precision, join, parse_several
 
 
-class Train(WeightKind):
+class Train(WeightKind, MainKind):
     """The main kind of a job that trains its classifier."""
 
     name = RoundCode.TRAIN
@@ -218,8 +218,7 @@ class Train(WeightKind):
     def adopt(self, context: JobContext, current: Round, base: Model, files: Sequence[ModelFile]) -> None:  # noqa: ARG002
         """A version that the root has exported, or restored, is released immediately."""
         made, choices, to_run = _next_version(context, current)
-        kept = [file for file in files if file.digest in context.fleet.blobs]
-        _release(context, made, kept, choices, made.version if files else to_run)
+        _release(context, made, files, choices, made.version if files else to_run)
 
     def pause_s(self, job: Job, *, was_harmful: bool) -> float:
         """A calibrating job goes on after the gate has found harm: several rounds pass before the next evaluation."""

@@ -54,7 +54,7 @@ class _Rounds:
 
 def recent(session: JobSession, context: JobContext) -> list[TrainingView]:
     """List the newest trainings first. Those that ended before any update was merged are left out."""
-    if context.fleet.root is not None:  # a leaf sees only some rounds, and no comparison
+    if not context.fleet.peers.evaluates_versions:  # a leaf sees only some rounds, and no comparison
         return []
     rows = stored_rounds.newest_tuning(session, MOST_ROUNDS)
     current = rows[0] if rows and fine_tuning.under_way(session) else None

@@ -187,7 +187,7 @@ def evaluating(session: JobSession, context: JobContext, model: Model) -> set[st
 def take_from_birth(session: JobSession, context: JobContext, device: Device) -> None:
     """Renew a device's score from its evaluation of the installed model. A leaf only copies its root's scores."""
     info = device.info
-    if not info.score or device.quarantined or context.fleet.root is not None:
+    if not info.score or device.quarantined or not context.fleet.peers.evaluates_versions:
         return
     model = session.once(versions.released).get(device.precision)
     if model is None or model.held_out != info.rated or device.id not in scores.stored_for(session, model.backbone):

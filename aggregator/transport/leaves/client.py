@@ -58,6 +58,7 @@ class RootClient(Peers):
     """
 
     is_alone = False
+    evaluates_versions = False
     scheduler = "root"
 
     def __init__(

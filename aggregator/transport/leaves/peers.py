@@ -47,6 +47,7 @@ class Peers:
     Attributes:
         is_alone: whether this aggregator knows all devices, and may change the fleet's jobs and network by itself.
         expects_sums: whether leaves may add to its rounds.
+        evaluates_versions: whether the results of all devices arrive here. A leaf copies its root's figures.
         scheduler: replaces the scheduler of each job's strategy.
         title: names this aggregator among the others; empty unless it is a leaf.
         complaint: why the others cannot be reached; empty if they can.
@@ -54,6 +55,7 @@ class Peers:
 
     is_alone: ClassVar[bool] = True
     expects_sums: ClassVar[bool] = False
+    evaluates_versions: ClassVar[bool] = True
     scheduler: ClassVar[Literal["root"] | None] = None
 
     def __init__(self) -> None:
