@@ -58,7 +58,7 @@ def current_incident(session: JobSession, context: JobContext) -> Incident | Non
     """Find a job's most serious incident. Leaf aggregators have none, because the root evaluates versions."""
     if not context.fleet.peers.evaluates_versions:
         return None
-    if fall := ratings.released_fall(session, context):
+    if fall := ratings.released_drop(session, context):
         return _explain_drop(session, context, Kind.ACCURACY_FELL, fall, ratings.began_with(session, fall))
     newest = session.scalar(select(func.max(Round.number)).where(Round.of_job(session))) or 0
     exported = session.once(versions.exported) or 0

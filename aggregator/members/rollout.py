@@ -24,7 +24,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.devices import telemetry_interval_s
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.members.rollout_plan import Plan
+from bitfleet.aggregator.members.rollout_plan import RolloutPlan
 from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage import audit, outbox
 from bitfleet.aggregator.storage.audit import AuditedCommand
@@ -220,7 +220,7 @@ def add_agent(
     digest: str,
     size_bytes: int,
     signature: bytes,
-    plan: Plan,
+    plan: RolloutPlan,
 ) -> None:
     """Roll out a bundle that is already stored. It supersedes older bundles for the same build."""
     if list(plan.shares) != sorted({*plan.shares}) or plan.shares[-1:] != (1.0,):

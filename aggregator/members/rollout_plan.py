@@ -11,7 +11,7 @@ SOAK_S: Final = 600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RolloutPlan:
     """How a bundle is rolled out.
 
     Attributes:

@@ -34,7 +34,7 @@ from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.operators.mending import mended
 
 
-class HandoutError(AggregatorError):
+class ExportSetError(AggregatorError):
     """A requested device, round or fleet name is not in the store."""
 
 
@@ -60,7 +60,7 @@ class File:
 
 
 @dataclass(frozen=True, slots=True)
-class Handout:
+class ExportSet:
     """Files for devices.
 
     Attributes:
@@ -106,7 +106,7 @@ def choose(session: JobSession, selection: Selection) -> dict[str, str]:
     for group in selection.groups:
         chosen |= _matching(rows, group)
     if not chosen:
-        raise HandoutError(
+        raise ExportSetError(
             "no device is selected: the fleet has none" if selection.everyone else "no device is selected"
         )
     return {name: members[name] for name in sorted(chosen)}
@@ -122,7 +122,7 @@ def _matching(rows: Sequence[Device], wanted: str) -> set[str]:
         known = ", ".join(sorted({row.group for row in rows} - {""})) or "none"
         missing = f"no device of the fleet is in it; groups are: {known}; a pattern of names has a *"
     if not matching:
-        raise HandoutError(f"group {wanted!r}: {missing}")
+        raise ExportSetError(f"group {wanted!r}: {missing}")
     return matching
 
 
@@ -131,11 +131,11 @@ def _require(session: JobSession, name: str, members: Mapping[str, str]) -> None
     if row is None:
         known = list(session.scalars(select(Device.id)))
         close = difflib.get_close_matches(name, known, 1)
-        raise HandoutError(f"device {name!r} is not known" + (f"; did you mean {close[0]}?" if close else ""))
+        raise ExportSetError(f"device {name!r} is not known" + (f"; did you mean {close[0]}?" if close else ""))
     if row.revoked:
-        raise HandoutError(f"device {name!r} is revoked")
+        raise ExportSetError(f"device {name!r} is revoked")
     if not members.get(name):
-        raise HandoutError(
+        raise ExportSetError(
             f"device {name!r} has no precision yet: {row.reason or 'that is decided when a round opens'}"
         )
 
@@ -151,18 +151,18 @@ def model_of(session: JobSession, number: int | None) -> Model:
     if model is not None and model.released:
         return model
     if model is not None:
-        raise HandoutError(f"the model of round {number} was never released")
+        raise ExportSetError(f"the model of round {number} was never released")
     if number is None:
-        raise HandoutError("the store holds no model yet")
+        raise ExportSetError("the store holds no model yet")
     row = session.get(Round, number)
     if row is not None:
-        raise HandoutError(f"round {number} made no model: it is {row.state.value}")
+        raise ExportSetError(f"round {number} made no model: it is {row.state.value}")
     made = session.scalars(select(Model.version).order_by(Model.version)).all()
     known = f"from {made[0]} to {made[-1]}" if made else "none, the store holds no model yet"
-    raise HandoutError(f"round {number} is not known: expected one {known}")
+    raise ExportSetError(f"round {number} is not known: expected one {known}")
 
 
-def hand_out(
+def collect_files(
     store: StoreReader,
     blobs: BlobReader,
     selection: Selection,
@@ -172,7 +172,7 @@ def hand_out(
     fleet: str | None = None,
     cache: Cache | None = None,
     progress: Progress,
-) -> Handout:
+) -> ExportSet:
     """Collect the files for the selected devices.
 
     Args:
@@ -196,7 +196,7 @@ def hand_out(
         fleet = fleet or _name(session, blobs)
         rows = {name: rungs.get(name, model) for name in precisions.values() if name}
         metadata = {name: evaluation.card_facts(session, row, name) for name, row in rows.items()}
-    found = Handout(model.version, model.digest, precisions, {}, {}, metadata)
+    found = ExportSet(model.version, model.digest, precisions, {}, {}, metadata)
     for row in dict.fromkeys(rows.values()) or [model]:
         wanted = sorted(name for name in rows if rows[name] is row)
         files, failed = _of_version(store, blobs, row, wanted, hold_out, fleet, cache, progress)
@@ -208,12 +208,12 @@ def hand_out(
 def file_of(
     store: StoreReader, blobs: BlobReader, row: Model, precision: str, fleet: str | None, cache: Cache | None
 ) -> bytes:
-    """Return one file of a version, whether or not a device runs it. Raises like `hand_out`."""
+    """Return one file of a version, whether or not a device runs it. Raises like `collect_files`."""
     with store.reading() as session:
         fleet = fleet or _name(session, blobs)
     files, failed = _of_version(store, blobs, row, [precision], None, fleet, cache, ignore)
     if failed:
-        raise HandoutError(failed[precision])
+        raise ExportSetError(failed[precision])
     return files[precision].model
 
 
@@ -232,12 +232,12 @@ def _of_version(
     digest = model.digest
     trained = model.precisions
     if model.backbone and not model.held_out:
-        raise HandoutError(
+        raise ExportSetError(
             f"version {version} knows no classes yet: expected a version learned from the devices' pictures"
         )
     with store.reading() as session:
         if forgotten.is_withheld(session, model):
-            raise HandoutError(forgotten.why_withheld(session, model))
+            raise ExportSetError(forgotten.why_withheld(session, model))
         kept = _kept(session, blobs, version, wanted)
         quantized = backbone.quantized(session, model.backbone) if model.backbone else {}
         is_trained = bool(model.backbone) and backbone.is_trained(session, model)
@@ -250,7 +250,7 @@ def _of_version(
         if model.backbone in in_use:
             quantized = {str(FP32): digest} | quantized
     if not version and not trained and not kept:
-        raise HandoutError("there is no model yet: the first round makes one")
+        raise ExportSetError("there is no model yet: the first round makes one")
     held = f"version {version} was trained at {', '.join(trained) or 'no precision'}"
     failed = {name: f"{name}: no profile of it, {held}" for name in wanted if name not in kept and name not in trained}
     if model.backbone:
@@ -263,9 +263,11 @@ def _of_version(
     if not missing:
         return kept, failed
     if digest not in blobs:
-        raise HandoutError(f"the model of round {version} is no longer kept: see keep_rounds and keep_mb, or a backup")
+        raise ExportSetError(
+            f"the model of round {version} is no longer kept: see keep_rounds and keep_mb, or a backup"
+        )
     if fleet is None:
-        raise HandoutError("model files need the fleet's name, and no earlier export has it: give --fleet")
+        raise ExportSetError("model files need the fleet's name, and no earlier export has it: give --fleet")
     master = GlobalModel.from_bytes(blobs.get(digest))
     jobs = []
     shown = (hold_out or noise(master.network)).in_fleet(class_names, labels)
@@ -316,8 +318,8 @@ class Obstacle(Enum):
 
 
 def with_own_files(
-    store: StoreReader, blobs: BlobReader, common: Handout, names: Iterable[str]
-) -> tuple[Handout, list[str]]:
+    store: StoreReader, blobs: BlobReader, common: ExportSet, names: Iterable[str]
+) -> tuple[ExportSet, list[str]]:
     """Give these devices their own files. Also returns a warning for each that has to write its file itself."""
     own = dict[str, File]()
     warnings = []

@@ -88,7 +88,7 @@ def _history(session: JobSession, precision: str) -> Subquery:
     return files.where(counts, Export.precision == precision, Export.accuracy.is_not(None)).subquery()
 
 
-def released_fall(session: JobSession, context: JobContext) -> Drop | None:
+def released_drop(session: JobSession, context: JobContext) -> Drop | None:
     """If the released version is much worse than the best one, return the drop since the last good version."""
     version = session.once(versions.exported) or 0
     now = of_files(version, exports.kept_of(session, version))

@@ -13,7 +13,7 @@ from math import inf
 from typing import Final
 
 from bitfleet.aggregator.planner.judging import Judgement, judge
-from bitfleet.aggregator.planner.runs import Kind, Run, next_run
+from bitfleet.aggregator.planner.runs import Run, RunKind, next_run
 from bitfleet.aggregator.planner.snapshot import PausedRound, RungState, Snapshot, Version
 from bitfleet.aggregator.planner.waits import Wait, Why
 
@@ -53,7 +53,7 @@ class Solve:
 
 
 @dataclass(frozen=True, slots=True)
-class TurnPictures:
+class FlipPictures:
     """Ask devices to add a probe or turned copies to a released version's sums, and solve its classifier."""
 
     rung: str
@@ -85,11 +85,11 @@ class Merge:
     version: int
 
 
-Action = MakeRung | ShareLayers | Derive | Solve | TurnPictures | Measure | Train | Merge
+Action = MakeRung | ShareLayers | Derive | Solve | FlipPictures | Measure | Train | Merge
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class WorkPlan:
     """The next action if there is one, everything that waits, and the rungs to quantize in the background."""
 
     action: Action | None
@@ -99,7 +99,7 @@ class Plan:
     """The lower rungs that devices cannot move to yet."""
 
 
-def next_action(fleet: Snapshot, *, trains: bool = True) -> Plan:
+def next_action(fleet: Snapshot, *, trains: bool = True) -> WorkPlan:
     """Decide what to do next. `trains` is false while a round is open, to learn whether other work waits for it."""
     labels = list(_new_labels(fleet))
     in_turn = [Solve(rung.name, each.number) for rung, each in labels if each.solved_in <= fleet.other_work_in]
@@ -110,7 +110,7 @@ def next_action(fleet: Snapshot, *, trains: bool = True) -> Plan:
     waits = tuple(each for at, each in enumerate(other) if isinstance(each, Wait) and each not in other[:at])
     to_quantize = tuple(each.rung for each in waits if each.why in {Why.QUANTIZING, Why.NOT_QUANTIZED})
     awaited = tuple(rung.name for rung in fleet.rungs if rung.is_awaited)
-    return Plan(actions[0] if actions else None, waits, to_quantize, awaited)
+    return WorkPlan(actions[0] if actions else None, waits, to_quantize, awaited)
 
 
 def reasons(fleet: Snapshot) -> dict[str, Wait]:
@@ -230,7 +230,7 @@ def _turns(fleet: Snapshot) -> Iterator[Action]:
     for rung in fleet.rungs:
         version = rung.released
         if version is not None and version.lacks_turns and version.has_files and not version.just_failed:
-            yield TurnPictures(rung.name, version.number)
+            yield FlipPictures(rung.name, version.number)
 
 
 def _training(fleet: Snapshot) -> Iterator[Action | Wait]:
@@ -411,7 +411,7 @@ def _new_run(fleet: Snapshot, rung: RungState, released: Version) -> Run | Wait:
     is_useless = rung.needs_training and not released.is_trained
     together = [rung, *(each for each in fleet.rungs if rung.is_top and each.shares_training)]
     run = next_run(rung.last_training, fleet.pictures, fleet.classes, is_useless=is_useless)
-    is_second = run is not None and run.kind is Kind.SECOND
+    is_second = run is not None and run.kind is RunKind.SECOND
     is_requested = any(each.is_training_requested for each in together)
     is_perfect = all(each.released.score.right == each.released.score.pictures for each in together if each.released)
     if is_perfect and not (is_useless or is_requested or is_second):  # a few perfect answers prove little

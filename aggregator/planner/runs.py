@@ -43,7 +43,7 @@ _HOPELESS: Final = 2.0
 """A round whose loss is this many times that of guessing does not get a second chance."""
 
 
-class Kind(StrEnum):
+class RunKind(StrEnum):
     """The values are stored: only add."""
 
     FIRST = "first"
@@ -55,26 +55,26 @@ class Kind(StrEnum):
 class Run:
     """`rate_share` is its highest rate, as a share of the usual one. A first run decides if it `plans_second`."""
 
-    kind: Kind = Kind.FIRST
+    kind: RunKind = RunKind.FIRST
     rate_share: float = 1.0
     plans_second: bool = True
 
     @property
     def length(self) -> int:
         """How many times as long as usual its rounds are."""
-        return SECOND_LENGTH if self.kind is Kind.SECOND else 1
+        return SECOND_LENGTH if self.kind is RunKind.SECOND else 1
 
     @property
     def tolerated_sigmas(self) -> float:
         """Its result is released despite a loss of up to this many standard errors."""
-        return 0.0 if self.kind is Kind.SECOND else 1.0
+        return 0.0 if self.kind is RunKind.SECOND else 1.0
 
     @property
     def second(self) -> "Run | None":
         """The run that is planned to follow if this one is released."""
         return (
-            Run(Kind.SECOND, self.rate_share, plans_second=False)
-            if self.kind is Kind.FIRST and self.plans_second
+            Run(RunKind.SECOND, self.rate_share, plans_second=False)
+            if self.kind is RunKind.FIRST and self.plans_second
             else None
         )
 
@@ -82,7 +82,7 @@ class Run:
     def restart(self) -> "Run | None":
         """The run that follows if this one diverges."""
         rate_share = self.rate_share * SLOWER
-        return replace(self, rate_share=rate_share) if self.kind is Kind.FIRST and rate_share >= SLOWEST else None
+        return replace(self, rate_share=rate_share) if self.kind is RunKind.FIRST and rate_share >= SLOWEST else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,9 +132,9 @@ def next_run(last: LastRun | None, pictures: int, classes: int, *, is_useless: b
     run = replace(last.run, plans_second=False) if last.has_metered_links else last.run
     if last.has_diverged:
         return run.restart
-    if run.kind is not Kind.FIRST or last.has_fixed_length or not (last.is_released and last.is_in_use):
+    if run.kind is not RunKind.FIRST or last.has_fixed_length or not (last.is_released and last.is_in_use):
         return None
-    return run.second or (replace(run, kind=Kind.REPEAT) if last.has_gained else None)
+    return run.second or (replace(run, kind=RunKind.REPEAT) if last.has_gained else None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +176,7 @@ def divergence(run: Run, classes: int, loss: float, loss_before: float) -> str:
     """
     guessing = max(LEAST_GUESSING_LOSS, log(max(1, classes)))
     has_diverged = loss > _HOPELESS * guessing or min(loss, loss_before) > guessing
-    if not has_diverged or (run.kind is Kind.FIRST and run.restart is None):
+    if not has_diverged or (run.kind is RunKind.FIRST and run.restart is None):
         return ""
     sequel = "begins again at a lower rate" if run.restart else "the first run's result stays"
     return f"has diverged, and {sequel}: loss {loss:.2f}, expected below {guessing:.2f}"

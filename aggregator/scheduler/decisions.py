@@ -13,7 +13,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import backbone, exports, quantizing, versions
 from bitfleet.aggregator.planner import next_work
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.planner.next_work import Action, Plan, next_action, reasons
+from bitfleet.aggregator.planner.next_work import Action, WorkPlan, next_action, reasons
 from bitfleet.aggregator.planner.rungs import choice, ranking
 from bitfleet.aggregator.planner.rungs.choice import Assignment
 from bitfleet.aggregator.planner.rungs.ladder import LadderMenu
@@ -250,7 +250,7 @@ def must_yield(view: FleetView, current: Round) -> bool:
     return plan.action is not None and plan.action.rung in plan.awaited and base.rung not in plan.awaited
 
 
-def _plan(view: FleetView, *, trains: bool) -> Plan:
+def _plan(view: FleetView, *, trains: bool) -> WorkPlan:
     fleet = snapshot.read_work(view, trains=trains)
     plan = next_action(fleet, trains=trains)
     view.context.waits = plan.waits
@@ -281,8 +281,8 @@ def _carry_out(view: FleetView, action: Action) -> Due:
         case next_work.Solve():
             leaves = wanted_sums.leaves_for(view, base)
             return Step(RoundCode.SOLVE, base, wanted_sums.senders(view, base), leaves, rung)
-        case next_work.TurnPictures():
-            return Step(RoundCode.SOLVE, base, wanted_sums.turners(view, base), rung=rung, is_turning=True)
+        case next_work.FlipPictures():
+            return Step(RoundCode.SOLVE, base, wanted_sums.flip_senders(view, base), rung=rung, is_turning=True)
         case next_work.Measure():
             leaves = validation.leaves_for(view, base)
             return Step(RoundCode.SCORE, base, validation.scorers(view, base), leaves, rung)

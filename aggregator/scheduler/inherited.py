@@ -25,11 +25,11 @@ from bitfleet.aggregator.scheduler.ladder import collected_sums, requests
 from bitfleet.aggregator.scheduler.tasks import committed, newest_round
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import (
-    _START_CLASSIFIERS,
-    _START_RUNG,
-    _START_TRAINING,
-    _StartTraining,
-    _StoredStart,
+    START_CLASSIFIERS,
+    START_RUNG,
+    START_TRAINING,
+    StartTraining,
+    StoredStart,
 )
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState
@@ -104,14 +104,14 @@ def _store_classifier(context: JobContext, start: OwnModel, model: GlobalModel) 
     has_own_rung = bits < 8 and rung in map(str, context.job.lower_rungs)
     with context.store.transaction() as session:
         origin = backbone.origin(session).backbone
-        stored = {origin: _StoredStart(origin, TOP_RUNG, rows, pictures, with_rule if bits == 8 else scale)}
+        stored = {origin: StoredStart(origin, TOP_RUNG, rows, pictures, with_rule if bits == 8 else scale)}
         if has_own_rung:
             key = backbone.key_of(context.models.read(backbone.quantized(session, origin)[rung]), rung)
-            stored[key] = _StoredStart(origin, rung, rows, pictures, with_rule)
-            _START_RUNG.put(session, rung)
-        _START_CLASSIFIERS.put(session, stored)
+            stored[key] = StoredStart(origin, rung, rows, pictures, with_rule)
+            START_RUNG.put(session, rung)
+        START_CLASSIFIERS.put(session, stored)
         if start.is_fine_tuned and learned:
-            _START_TRAINING.put(session, _StartTraining(origin, (TOP_RUNG, rung), sum(counts.values()), len(pictures)))
+            START_TRAINING.put(session, StartTraining(origin, (TOP_RUNG, rung), sum(counts.values()), len(pictures)))
     if has_own_rung:
         requests.request_rung(context, rung)
 
@@ -123,7 +123,7 @@ def encode_rows(layer_OJ: Any, labels: Iterable[int]) -> dict[int, str]:
 def start_classifiers(session: JobSession) -> dict[str, StartClassifier]:
     """Return the start's classifier for today's class list, by backbone. Empty once the fleet has another network."""
     starts = {}
-    for key, stored in (_START_CLASSIFIERS.get(session) or {}).items():
+    for key, stored in (START_CLASSIFIERS.get(session) or {}).items():
         names = collected_sums.class_names(session)
         same = classes.joined(session)
         rows = dict[int, Any]()
@@ -157,7 +157,7 @@ def release(context: JobContext) -> None:
         last = newest_round(session)
         if not starts or versions.current(session).held_out or (last and last.state not in FINISHED):
             return
-        stored = _START_CLASSIFIERS.get(session) or {}
+        stored = START_CLASSIFIERS.get(session) or {}
         origin = backbone.origin(session)
         weights = backbone.quantized(session, origin.backbone) | {TOP_RUNG: origin.digest}
         names = collected_sums.class_names(session)

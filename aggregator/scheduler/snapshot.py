@@ -40,7 +40,7 @@ from bitfleet.aggregator.scheduler.ladder import (
 from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, offer_of, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage import columns, entries, stored_devices, stored_models, stored_rounds, stored_tasks
-from bitfleet.aggregator.storage.entries import _START_TRAINING
+from bitfleet.aggregator.storage.entries import START_TRAINING
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, Update
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
@@ -177,7 +177,7 @@ def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Vers
         is_paced=is_paced,
         can_measure=validation.can_measure(view, row),
         solved_in=solved_in,
-        lacks_turns=row.released and bool(wanted_sums.turners(view, row, 1)),
+        lacks_turns=row.released and bool(wanted_sums.flip_senders(view, row, 1)),
         energy=_energy_waits(view, row),
     )
 
@@ -239,7 +239,7 @@ def _last_training(view: FleetView, rung: str, released: Model | None) -> LastRu
 
 def _training_of_start(session: JobSession, rung: str) -> LastRun | None:
     """Describe the start file's fine-tuning, so that the job does not repeat it on the same pictures."""
-    training = _START_TRAINING.get(session)
+    training = START_TRAINING.get(session)
     if training is None or rung not in training.rungs or training.backbone != backbone.origin(session).backbone:
         return None
     return LastRun(training.pictures, training.classes, took_s=0.0, age_s=0.0)

@@ -95,7 +95,7 @@ class NextNetwork:
 
 
 @dataclass(frozen=True, slots=True)
-class _Withdrawal:
+class Withdrawal:
     """A model that was withdrawn because its pictures were deleted (`aggregator.scheduler.ladder.forgetting`).
 
     Attributes:
@@ -112,7 +112,7 @@ class _Withdrawal:
 
 
 @dataclass(frozen=True, slots=True)
-class _StoredStart:
+class StoredStart:
     """A `StartClassifier` on one rung, with float32 rows in Base64. `origin` is the key of the job's first backbone."""
 
     origin: str
@@ -123,7 +123,7 @@ class _StoredStart:
 
 
 @dataclass(frozen=True, slots=True)
-class _StartTraining:
+class StartTraining:
     """The fine-tuning that a job's start file has had, and the `rungs` of the first `backbone` that it counts for."""
 
     backbone: str
@@ -178,10 +178,10 @@ FOLD_ORDERS: Final = Entry[list[str]]("fold-orders:")
 ORIGIN: Final = Entry[str]("start:", str, str)
 """Identifies its pretrained weights: a name on the hub, or their SHA-256."""
 CREDIT: Final = Entry[dict[str, str]]("pretrained:")
-_START_RUNG: Final = Entry[str]("start-rung:", str, str)
+START_RUNG: Final = Entry[str]("start-rung:", str, str)
 """The lower rung that its start file was, if the top rung computes other features from the same weights."""
-_START_TRAINING: Final = _validated("start-training:", TypeAdapter(_StartTraining))
-_START_CLASSIFIERS: Final = _validated("start-classifiers:", TypeAdapter(dict[str, _StoredStart]))
+START_TRAINING: Final = _validated("start-training:", TypeAdapter(StartTraining))
+START_CLASSIFIERS: Final = _validated("start-classifiers:", TypeAdapter(dict[str, StoredStart]))
 """The classifier of its start file, by the key of each backbone that it fits."""
 NEXT_NETWORK: Final = _validated("next-network:", TypeAdapter(NextNetwork))
 PAST_MOVES: Final = Entry[list[tuple[int, dict[str, str]]]]("moves:")
@@ -200,14 +200,14 @@ FORGOTTEN_VERSIONS: Final = _validated("forgotten:", TypeAdapter(dict[int, int])
 FORGOTTEN_AT_ROOT: Final = _validated("forgotten-at-root:", TypeAdapter(dict[int, int]))
 FORGOTTEN_AT_LEAVES: Final = _validated("forgotten-at-leaves:", TypeAdapter(dict[str, dict[int, int]]))
 """The spans of `aggregator.models.forgotten`: its own, a copy of its root's, and those that each leaf has reported."""
-_WITHDRAWALS: Final = _validated("withdrawals:", TypeAdapter(list[_Withdrawal]))
+WITHDRAWALS: Final = _validated("withdrawals:", TypeAdapter(list[Withdrawal]))
 REFERENCE_SCORES: Final = Entry[dict[str, JsonObject]]("reference-scores:")
 """By rung: the scores of its last pretrained version that all devices have measured."""
 LEFT_OUT: Final = Entry[dict[str, dict[str, str]]]("left-out:")
 """By rung and device: why its budget kept it out of the last fine-tuning round."""
-_OBJECTIONS: Final = _validated("objections:", TypeAdapter(dict[str, list[Objection]]))
+OBJECTIONS: Final = _validated("objections:", TypeAdapter(dict[str, list[Objection]]))
 """By backbone."""
-_ACCEPTED_LABELS: Final = _validated("accepted-labels:", TypeAdapter(Acceptances))
+ACCEPTED_LABELS: Final = _validated("accepted-labels:", TypeAdapter(Acceptances))
 BASELINE_VERSION: Final = Entry[int]("baseline:")
 BASELINE_HELD_BACK: Final = Entry[str]("held-back:", str, str)
 """What devices have held back for the accuracies since that version: days, objects, or nothing."""

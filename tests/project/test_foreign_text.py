@@ -34,7 +34,7 @@ from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Branch, drawn
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.members.rollout_plan import Plan
+from bitfleet.aggregator.members.rollout_plan import RolloutPlan
 from bitfleet.aggregator.server import logs
 from bitfleet.aggregator.server.home_assistant import HomeAssistant
 from bitfleet.aggregator.server.metrics import Metrics
@@ -128,7 +128,7 @@ class Place:
         """Roll out a new agent to the only device that accepts it, where it fails."""
         shared, number, tester = self.fleet.shared, next(self.number), self.fleet.devices["tester"]
         digest = shared.blobs.put(str(number).encode())
-        plan = Plan(shares=(1.0,), tolerance=0.0, soak_s=1.0)
+        plan = RolloutPlan(shares=(1.0,), tolerance=0.0, soak_s=1.0)
         contents = SlotContents(f"0.2.{number}", "arm64", "3.13", commit)
         rollout.add_agent(shared, contents.version, contents, digest, 1, bytes(64), plan)
         rollout.advance(shared)

@@ -16,7 +16,7 @@ from bitfleet.aggregator.health import Kind, accuracy
 from bitfleet.aggregator.health.accuracy import Incident
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.members import display_names, joining, rollout
-from bitfleet.aggregator.members.rollout_plan import Plan
+from bitfleet.aggregator.members.rollout_plan import RolloutPlan
 from bitfleet.aggregator.models import ratings
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate, schedulers
@@ -237,7 +237,7 @@ def roll_out(api: ApiContext, bundle: bytes, plan: RolloutRequest) -> AgentAnswe
         CommandRefused: the bundle is invalid or already exists.
     """
     contents = rollout.contents_of(bundle)
-    stages = Plan(tuple(plan.shares), plan.tolerance, plan.soak_s)
+    stages = RolloutPlan(tuple(plan.shares), plan.tolerance, plan.soak_s)
     with api.fleet.blobs.held():  # prevents pruning until a row refers to the file
         digest = api.fleet.blobs.put(bundle)
         api.command(

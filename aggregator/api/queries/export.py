@@ -287,6 +287,6 @@ def _read_or_build(context: JobContext, row: Model, rung: str, file: Export | No
                 )
     except BlobError as error:
         raise CommandRefused(Fault.CONFLICT, advice) from error
-    except export_set.HandoutError as error:
+    except export_set.ExportSetError as error:
         raise CommandRefused(Fault.CONFLICT, str(error)) from error
     raise CommandRefused(Fault.CONFLICT, advice)

@@ -16,7 +16,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import evaluation, exports, quantizing, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative, DeviceReport
-from bitfleet.aggregator.planner.runs import Kind
+from bitfleet.aggregator.planner.runs import RunKind
 from bitfleet.aggregator.planner.waits import NAMED
 from bitfleet.aggregator.scheduler.ladder import activity, fine_tuning, flipping, requests, status
 from bitfleet.aggregator.scheduler.ladder.fine_tuning import began_at, schedule_of
@@ -198,7 +198,7 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
     if left_s is not None:
         left_s += (place.rounds - place.done - 1) * (usual_s or own_s or 0.0)
     done = (place.done + min((each.report.progress for each in working), default=0.0)) / place.rounds
-    label = "Step" if place.run.kind is Kind.FIRST else f"{place.run.kind.capitalize()} run, step"
+    label = "Step" if place.run.kind is RunKind.FIRST else f"{place.run.kind.capitalize()} run, step"
     step = f"{label} {place.done + 1} of {place.rounds}."
     left_out = tuple((entries.LEFT_OUT.get(session) or {}).get(rung, ()))
     return Progress(f"Fine-tuning {name}", step, done, is_timed=True, left_s=left_s, waits=waits, left_out=left_out)

@@ -15,7 +15,7 @@ from bitfleet.aggregator.scheduler.inherited import ASSUMED_PICTURES, encode_row
 from bitfleet.aggregator.scheduler.ladder import collected_sums
 from bitfleet.aggregator.storage import entries, stored_models, stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.entries import _START_CLASSIFIERS, _START_TRAINING, NextNetwork, _StoredStart
+from bitfleet.aggregator.storage.entries import START_CLASSIFIERS, START_TRAINING, NextNetwork, StoredStart
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.export.card_facts import PRETRAINED
@@ -69,17 +69,17 @@ def _store_start_classifiers(context: JobContext) -> None:
     """The classifier of a start file used to be kept only in the versions that had it unchanged."""
     with context.store.transaction() as session:
         unchanged = [row for row in versions.released(session).values() if "needs" in row.inputs]
-        if unchanged and not _START_CLASSIFIERS.get(session):
-            _START_CLASSIFIERS.put(session, {row.backbone: _read_start(session, context, row) for row in unchanged})
+        if unchanged and not START_CLASSIFIERS.get(session):
+            START_CLASSIFIERS.put(session, {row.backbone: _read_start(session, context, row) for row in unchanged})
 
 
-def _read_start(session: JobSession, context: JobContext, row: Model) -> _StoredStart:
+def _read_start(session: JobSession, context: JobContext, row: Model) -> StoredStart:
     labels = list(map(int, row.inputs["needs"]))
-    training = _START_TRAINING.get(session)
+    training = START_TRAINING.get(session)
     per_class = ceil(training.pictures / len(labels)) if training else ASSUMED_PICTURES
     rows = encode_rows(backbone.classifier_of(context.models.read(row.digest)), labels)
     facts = confidence.decode(context.fleet.blobs.get(row.confidence))
-    return _StoredStart(backbone.origin(session).backbone, row.rung, rows, dict.fromkeys(labels, per_class), facts)
+    return StoredStart(backbone.origin(session).backbone, row.rung, rows, dict.fromkeys(labels, per_class), facts)
 
 
 def _count_labels(context: JobContext) -> None:

@@ -34,7 +34,7 @@ from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, forget
 from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round, terms_of
 from bitfleet.aggregator.storage import stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.blobs import MB, BlobReader, Blobs
-from bitfleet.aggregator.storage.entries import _Withdrawal
+from bitfleet.aggregator.storage.entries import Withdrawal
 from bitfleet.aggregator.storage.identity import REPAIR_ANYWAY
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
@@ -209,7 +209,7 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
     if (
         context is not None
         and (late_scores or not keeps_all_versions)
-        and (fall := ratings.released_fall(session, context))
+        and (fall := ratings.released_drop(session, context))
     ):
         good = session.get_one(Model, fall.before.version)
         models += [] if forgotten.is_withheld(session, good) else [good]
@@ -326,7 +326,7 @@ def erase_expired(context: JobContext) -> None:
             _erase(context, withdrawal)
 
 
-def _erase(context: JobContext, withdrawal: _Withdrawal) -> None:
+def _erase(context: JobContext, withdrawal: Withdrawal) -> None:
     """The withdrawal ends last, so a crash or a running backup only delays this."""
     blobs = context.fleet.blobs
     with context.store.transaction() as session:
@@ -356,7 +356,7 @@ def _remove_erased(blobs: Blobs, files: Collection[str]) -> bool:
     return bool(removed)
 
 
-def _unused_tuning(session: JobSession, withdrawal: _Withdrawal) -> set[int]:
+def _unused_tuning(session: JobSession, withdrawal: Withdrawal) -> set[int]:
     """List the rounds of fine-tuning before a withdrawal, except those of layers that an operator has restored."""
     kept_longer = (row for row in forgetting.kept_backbones(session) if row.version not in withdrawal.kept)
     in_use = [*versions.released(session).values(), *versions.candidates(session), *kept_longer]

@@ -34,7 +34,7 @@ class SensitivityError(ExpectedError, ValueError):
 
 
 @dataclass(frozen=True)
-class Plan:
+class LayerPlan:
     """Bits by layer, with totals for the whole network; `proven` if no other plan within the limits loses less."""
 
     bits: Mapping[str, int]
@@ -51,7 +51,7 @@ def plan(
     activation_bits: int = 8,
     weight_bytes: float = inf,
     bops: float = inf,
-) -> Plan:
+) -> LayerPlan:
     """Choose the bit widths that minimize the loss.
 
     Args:
@@ -85,7 +85,7 @@ def plan(
     solution = solve(groups, at_most)
     bits = {name: widths[name][pick] for name, pick in zip(layers, solution.picks, strict=True)}
     taken = [group[pick].uses for group, pick in zip(groups, solution.picks, strict=True)]
-    return Plan(
+    return LayerPlan(
         bits=bits,
         loss=sum(sensitivities[name][width] for name, width in bits.items()),
         weight_bytes=rest_bytes + sum(use[BYTES] for use in taken),

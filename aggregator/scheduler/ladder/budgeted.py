@@ -42,7 +42,7 @@ def _members_among(session: JobSession, names: Collection[str]) -> list[Budgeted
     return [found[name] for name in names if name in found]
 
 
-def bystanders(session: JobSession, rung: str, among: Collection[str] | None = None) -> set[str]:
+def non_users(session: JobSession, rung: str, among: Collection[str] | None = None) -> set[str]:
     if among is not None and not among:
         return set()
     found = stored_devices.on_budget_without(session, rung)
@@ -110,7 +110,7 @@ def spared_sums(session: JobSession, model: Model, due: set[str]) -> set[str]:
     The top rung needs all pictures, since other models are compared with it. Stored sums are always renewed, or deleted
     pictures would stay. Each aggregator uses only the tolerance of its own devices, and offline devices use it first.
     """
-    candidates = set() if model.is_top else bystanders(session, model.rung, due)
+    candidates = set() if model.is_top else non_users(session, model.rung, due)
     summed = stored_sums.summed_devices(session, model.backbone) if candidates else set()
     candidates -= summed
     if not candidates:
@@ -157,7 +157,7 @@ def spared_scores(session: JobSession, context: JobContext, model: Model, able: 
     Each rung is compared with the top rung on the same devices. So only devices without a budget, which measure all
     rungs, can stand in there.
     """
-    candidates = bystanders(session, model.rung, able)
+    candidates = non_users(session, model.rung, able)
     others = able - (stored_devices.on_budget_without(session, None) if model.is_top else candidates)
     if not (candidates and others):
         return set()

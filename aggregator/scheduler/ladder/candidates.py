@@ -14,7 +14,7 @@ from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import backbone, exports, ratings, versions
-from bitfleet.aggregator.models.exports import _keep_in_lane
+from bitfleet.aggregator.models.exports import keep_in_lane
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.judging import Outcome
 from bitfleet.aggregator.planner.waits import Ending
@@ -161,7 +161,7 @@ def features_of(context: JobContext, row: Model, version: int) -> ModelFile:
 
 def export_backbone(context: JobContext, row: Model, version: int, lane: Lane | None) -> ModelFile:
     bare = Model(version=version, digest=row.digest, backbone=row.backbone, rung=row.rung, trained=row.trained)
-    (file,) = _keep_in_lane(
+    (file,) = keep_in_lane(
         context, lane, bare, [bare.rung], lambda: backbone.without_classes(context.models.read(bare.digest))
     )
     return file

@@ -20,7 +20,7 @@ from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.tasks import Work, offer_of
 from bitfleet.aggregator.storage import entries, stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.entries import _ACCEPTED_LABELS
+from bitfleet.aggregator.storage.entries import ACCEPTED_LABELS
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Task, Update
@@ -42,7 +42,7 @@ def fingerprint(session: JobSession, digests: Iterable[str]) -> str:
         parts += [f"{at}:{title!r}" for at, title in known.classes.items() if title != known.names[at]]
     if at := entries.SUMS_DELETED_AT.get(session):  # a lower rung may have learned from them through its teacher
         parts.append(f"deleted {at!r}")
-    if accepted := _ACCEPTED_LABELS.get(session):
+    if accepted := ACCEPTED_LABELS.get(session):
         parts.append(f"accepted {accepted.count}")
     return sha256(" ".join(parts).encode()).hexdigest()
 

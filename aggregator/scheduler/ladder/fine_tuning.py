@@ -15,7 +15,7 @@ from bitfleet.aggregator.models.backbone import trainable
 from bitfleet.aggregator.models.base_models import BaseModel
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.planner.runs import Kind, Run, Schedule
+from bitfleet.aggregator.planner.runs import Run, RunKind, Schedule
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import balance, ladder
 from bitfleet.aggregator.scheduler.tasks import cancel, offer_of, post_offer, seed_of, terms_of, was_put_off
@@ -57,7 +57,7 @@ def with_schedule(terms: RoundTerms, place: Schedule) -> RoundTerms:
 def schedule_of(row: Round) -> Schedule:
     """Return a training round's schedule."""
     terms = terms_of(row)
-    run = Run(Kind(terms.run), terms.rate_share, terms.goes_on)
+    run = Run(RunKind(terms.run), terms.rate_share, terms.goes_on)
     return Schedule(run, terms.rounds, terms.rounds_done, terms.round_passes)
 
 

@@ -248,7 +248,7 @@ def _spared_copies(session: JobSession, model: Model, plan: FlipPlan, rows: Sequ
     They lose theirs when an upgrade empties their cache, or while a new class is tested. That must not cost a class
     most of its copies, except on a top rung that nobody runs. A lower rung is only kept up if somebody wants it.
     """
-    bystanders = budgeted.bystanders(session, model.rung)
+    bystanders = budgeted.non_users(session, model.rung)
     lacking = [row for row in rows if row.device in bystanders and _lacks_copies(row, plan)]
     if not lacking or (model.is_top and stored_devices.online_members(session).keys() <= bystanders):
         return bystanders
@@ -341,7 +341,7 @@ def with_flips(
         return dict(work)
     probers = {row.device for row in _probers(session, base, plan, _of_able(session, base))} if is_turning else set()
     on_budget = budgeted.members(session)
-    bystanders = budgeted.bystanders(session, base.rung)
+    bystanders = budgeted.non_users(session, base.rung)
     has_time = is_turning or (bool(base.trained) and not ladder.carries_labels(base))
     found = dict(work)
     for row, own in work.items():

@@ -16,7 +16,7 @@ from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, stages
 from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage import entries, stored_devices, stored_models, stored_rounds, stored_sums, stored_tasks
-from bitfleet.aggregator.storage.entries import _WITHDRAWALS, _Withdrawal
+from bitfleet.aggregator.storage.entries import WITHDRAWALS, Withdrawal
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, Model, RoundCode
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
@@ -29,9 +29,9 @@ KEPT_S: Final = 86_400.0
 """Long enough to copy or sort pictures overnight. `docs/concepts/privacy.md` promises that it is no longer."""
 
 
-def withdrawals(session: JobSession) -> list[_Withdrawal]:
+def withdrawals(session: JobSession) -> list[Withdrawal]:
     """List the withdrawals whose fine-tuning has neither returned nor been erased, oldest first."""
-    return _WITHDRAWALS.get(session) or []
+    return WITHDRAWALS.get(session) or []
 
 
 def keep_backbones(session: JobSession, version: int, now: float) -> None:
@@ -40,7 +40,7 @@ def keep_backbones(session: JobSession, version: int, now: float) -> None:
     tuned = [row for row in (versions.released(session) | approved).values() if row.trained_in]
     tuned.sort(key=lambda row: not row.is_top)
     known = classes.known(session)
-    withdrawal = _Withdrawal(
+    withdrawal = Withdrawal(
         version=version,
         until=now + KEPT_S,
         labels=len(known.names) if known else 0,
@@ -61,7 +61,7 @@ def is_erased(session: JobSession, row: Model) -> bool:
     return ladder.is_withdrawn(session, row) and row.version < backbone.origin(session).version
 
 
-def with_returned_pictures(session: JobSession, now: float) -> _Withdrawal | None:
+def with_returned_pictures(session: JobSession, now: float) -> Withdrawal | None:
     """Return the newest withdrawal whose classes are back. A fleet that begins again with others has none."""
     for withdrawal in reversed(withdrawals(session)):
         learned = collected_sums.recorded_inputs(versions.current(session)).names or {}
@@ -71,7 +71,7 @@ def with_returned_pictures(session: JobSession, now: float) -> _Withdrawal | Non
     return None
 
 
-def drop_first_kept(session: JobSession, withdrawal: _Withdrawal) -> None:
+def drop_first_kept(session: JobSession, withdrawal: Withdrawal) -> None:
     """Stop keeping a withdrawal's first version. It ends with its last one."""
     if rest := withdrawal.kept[1:]:
         shorter = replace(withdrawal, kept=rest)
@@ -80,15 +80,15 @@ def drop_first_kept(session: JobSession, withdrawal: _Withdrawal) -> None:
         end_withdrawal(session, withdrawal)
 
 
-def end_withdrawal(session: JobSession, withdrawal: _Withdrawal) -> None:
+def end_withdrawal(session: JobSession, withdrawal: Withdrawal) -> None:
     _store_withdrawals(session, [other for other in withdrawals(session) if other != withdrawal])
 
 
-def _store_withdrawals(session: JobSession, remaining: Sequence[_Withdrawal]) -> None:
+def _store_withdrawals(session: JobSession, remaining: Sequence[Withdrawal]) -> None:
     if remaining:
-        _WITHDRAWALS.put(session, list(remaining))
+        WITHDRAWALS.put(session, list(remaining))
     else:
-        _WITHDRAWALS.delete(session)
+        WITHDRAWALS.delete(session)
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from bitfleet.aggregator.scheduler.ladder import collected_sums, flipping
 from bitfleet.aggregator.scheduler.view import Part
 from bitfleet.aggregator.storage import stored_sums
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.entries import _ACCEPTED_LABELS, _OBJECTIONS
+from bitfleet.aggregator.storage.entries import ACCEPTED_LABELS, OBJECTIONS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import DeviceSums, Model
 from bitfleet.protocol.classifier import feature_sums
@@ -92,7 +92,7 @@ def _store_objections(
         return
     in_use = {backbone, *ladder.backbones(session)}
     kept = {key: each for key, each in {**stored, backbone: objections}.items() if each and key in in_use}
-    _OBJECTIONS.put(session, kept)
+    OBJECTIONS.put(session, kept)
     if backbone == _top(session):
         _end_acceptances(session, before.keys() - {each.sender for each in objections})
 
@@ -137,22 +137,22 @@ def accept(session: JobSession, sender: str) -> None:
             affects_all = objection.cause is Cause.TEST_PICTURES  # the classes that suffer most may change
             labels.update(_questions_by_label(session) if affects_all else objection.labels)
     accepted = {**before.labels, sender: tuple(sorted(labels))}
-    _ACCEPTED_LABELS.put(session, Acceptances(before.count + 1, accepted))
+    ACCEPTED_LABELS.put(session, Acceptances(before.count + 1, accepted))
 
 
 def _end_acceptances(session: JobSession, ended: Collection[str]) -> None:
     accepted = _acceptances(session)
     if not accepted.labels.keys().isdisjoint(ended):
         labels = {sender: each for sender, each in accepted.labels.items() if sender not in ended}
-        _ACCEPTED_LABELS.put(session, replace(accepted, labels=labels))
+        ACCEPTED_LABELS.put(session, replace(accepted, labels=labels))
 
 
 def _stored(session: JobSession) -> dict[str, list[Objection]]:
-    return _OBJECTIONS.get(session) or {}
+    return OBJECTIONS.get(session) or {}
 
 
 def _acceptances(session: JobSession) -> Acceptances:
-    return _ACCEPTED_LABELS.get(session) or Acceptances()
+    return ACCEPTED_LABELS.get(session) or Acceptances()
 
 
 def _top(session: JobSession) -> str:

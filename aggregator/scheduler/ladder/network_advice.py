@@ -114,12 +114,12 @@ def _highest_fit(job: Job, other: PretrainedNetwork, row: Device) -> _Fit | None
             MEMORY: cost.memory_bytes,
             DOWNLOADS: (chosen.download_bytes or 0) * cost.file_bytes / now.file_bytes,
         }
-        if not limits.broken(needs) and _covers_upkeep(row, needs[ENERGY]):
+        if not limits.broken(needs) and _covers_overhead(row, needs[ENERGY]):
             return _Fit(rung, needs[ENERGY])
     return None
 
 
-def _covers_upkeep(row: Device, network_j: float) -> bool:
+def _covers_overhead(row: Device, network_j: float) -> bool:
     """Whether the budget also pays for waiting, frames and learning, which no network makes cheaper."""
     budget_j = budgets.above_idle_j(row)
     if budget_j is None or not budgets.keeps_budget(row):

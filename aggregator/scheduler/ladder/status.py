@@ -31,7 +31,7 @@ from bitfleet.aggregator.scheduler.ladder.label_check import coverage_without_su
 from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage import stored_devices, stored_sums
-from bitfleet.aggregator.storage.entries import _START_RUNG
+from bitfleet.aggregator.storage.entries import START_RUNG
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model
 from bitfleet.export.card_facts import FLEET_AGE
@@ -86,7 +86,7 @@ def of_rungs(session: JobSession, job: Job, also: Iterable[str] = ()) -> dict[st
 
 def _leading_rung(session: JobSession, top: Model) -> str:
     """Name the rung of the job's start file, while it is kept up to date and the top rung has the file's weights."""
-    rung = _START_RUNG.get(session) if not top.trained else None
+    rung = START_RUNG.get(session) if not top.trained else None
     return rung if rung and rung in requests.requested_rungs(session) and not credit.last_move(session) else ""
 
 

@@ -19,7 +19,7 @@ from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums, flipp
 from bitfleet.aggregator.scheduler.ladder.collected_sums import NO_SUMS
 from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage import stored_devices, stored_rounds, stored_sums, stored_tasks
-from bitfleet.aggregator.storage.entries import _START_CLASSIFIERS
+from bitfleet.aggregator.storage.entries import START_CLASSIFIERS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.tables import Device, Model
@@ -99,7 +99,7 @@ def _positions(own: str, names: tuple[str, ...]) -> frozenset[int]:
     return frozenset(match(tuple(json.loads(own)), names).index.values())
 
 
-def to_ask(session: JobSession, context: JobContext, model: Model) -> set[str]:
+def _to_ask(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the devices whose sums are outdated or have forbidden turns, and that are not computing new ones."""
     due = outdated_devices(session, model) | flipping.with_forbidden(session, context, model)
     return due and _knowing_network(session, context, model, due) - computing(session, context, model)
@@ -144,7 +144,7 @@ def leaves_without_sums(session: JobSession, context: JobContext, model: Model) 
     return able - {row.leaf for row in stored if row.backbone == model.backbone and not row.is_damaged}
 
 
-def leaves_to_ask(session: JobSession, context: JobContext, model: Model) -> dict[str, int]:
+def _leaves_to_ask(session: JobSession, context: JobContext, model: Model) -> dict[str, int]:
     """Return the online leaves that have new sums for a backbone, with their number of devices."""
     with_new_sums = {name: own.news for name, own in context.leaf_backbones(model.backbone).items() if own.news}
     return dict.fromkeys(leaves_without_sums(session, context, model), 1) | with_new_sums
@@ -165,7 +165,7 @@ def has_changed(session: JobSession, context: JobContext, model: Model) -> bool:
     is_new = now != rejected if rejected else freshness.needs_solving or is_unrecorded
     if now == NO_SUMS:  # only the top rung is withdrawn for that
         is_withdrawable = bool(model.held_out) and is_main(model) and not context.job.helpers
-        return is_new and (is_withdrawable or model.backbone in (_START_CLASSIFIERS.get(session) or ()))
+        return is_new and (is_withdrawable or model.backbone in (START_CLASSIFIERS.get(session) or ()))
     return is_new or (bool(model.held_out) and not context.fleet.blobs.damaged.isdisjoint(model.files))
 
 
@@ -222,7 +222,7 @@ def _about_to_send(session: JobSession, context: JobContext, model: Model) -> se
     there = _knowing_network(session, context, model, devices.names_there(session, now, with_pictures=True))
     there -= {task.device for task in open_tasks(session, context, [model.backbone]) if task.offered_at <= now - WAIT_S}
     there -= stored_devices.without_precision(session)  # an agent that is too old is never asked
-    return there | {f"{LEAF}{name}" for name in leaves_to_ask(session, context, model)}
+    return there | {f"{LEAF}{name}" for name in _leaves_to_ask(session, context, model)}
 
 
 def still_missing(session: JobSession, before: Model, backbone: str) -> dict[str, int]:
@@ -247,7 +247,7 @@ def senders(view: FleetView, model: Model) -> list[Device]:
     return [row for row in selected if row.id in there]
 
 
-def turners(view: FleetView, model: Model, most: int = MAX_UPDATES) -> list[Device]:
+def flip_senders(view: FleetView, model: Model, most: int = MAX_UPDATES) -> list[Device]:
     """Select the devices that are asked for a released version's sums only because of turns."""
     due = flipping.lagging(view.session, view.context, model)
     if not due:
@@ -257,7 +257,7 @@ def turners(view: FleetView, model: Model, most: int = MAX_UPDATES) -> list[Devi
 
 
 def _online_to_ask(view: FleetView, model: Model) -> set[str]:
-    due = to_ask(view.session, view.context, model)
+    due = _to_ask(view.session, view.context, model)
     return due and due & view.names_there
 
 
@@ -269,7 +269,7 @@ def can_ask(view: FleetView, model: Model) -> bool:
 def leaves_for(view: FleetView, model: Model) -> dict[str, int]:
     if not model.held_out and model.on_trial and awaits_reports(view.context, model):
         return {}
-    found = leaves_to_ask(view.session, view.context, model)
+    found = _leaves_to_ask(view.session, view.context, model)
     if is_main(model):
         found |= view.leaves
     outdated = _leaves_yet_to_report(view.context, model) if model.held_out else ()  # they count its sums as new
@@ -278,7 +278,7 @@ def leaves_for(view: FleetView, model: Model) -> dict[str, int]:
 
 def changed_devices(view: FleetView, model: Model) -> int:
     """Count a leaf's devices that have new sums for a backbone. At least 1 if its stored sums have changed."""
-    due = to_ask(view.session, view.context, model)
+    due = _to_ask(view.session, view.context, model)
     able = len(due and due & view.names_that_can(feature_sums.CAPABILITY))
     return min(MAX_UPDATES, able) or int(has_changed(view.session, view.context, model))
 

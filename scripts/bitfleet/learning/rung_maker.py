@@ -11,7 +11,7 @@ from bitfleet.aggregator.api.views.rounds import MORE_PICTURES, UNPROVEN, accura
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.model_states import TrainingState, TrainingView
 from bitfleet.aggregator.models import evaluation as held_back
-from bitfleet.aggregator.planner.runs import Kind, Run
+from bitfleet.aggregator.planner.runs import Run, RunKind
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder import fine_tuning, flipping
 from bitfleet.aggregator.scheduler.ladder.training_history import recent
@@ -322,7 +322,9 @@ class RungMaker:
 
     def _describe(self, offer: Offer, rung: str, run: Run) -> str:
         doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
-        text = f"{doing} at {self._named(rung)}, {'second run, ' if run.kind is Kind.SECOND else ''}round {offer.round}"
+        text = (
+            f"{doing} at {self._named(rung)}, {'second run, ' if run.kind is RunKind.SECOND else ''}round {offer.round}"
+        )
         left_s = self.costs.seconds_left(self.fleet.context, offer)
         return f"{text}, about {span(left_s)} left in all" if left_s else text
 

@@ -38,7 +38,7 @@ def ladder(open_fleet: Opener) -> Ladder:
 
 def stop_deciding(monkeypatch: pytest.MonkeyPatch) -> None:
     """Plant a fault that no rule knows."""
-    monkeypatch.setattr(decisions, "next_action", lambda *_, **__: next_work.Plan(None))
+    monkeypatch.setattr(decisions, "next_action", lambda *_, **__: next_work.WorkPlan(None))
 
 
 @pytest.mark.smoke

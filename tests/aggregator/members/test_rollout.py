@@ -9,12 +9,12 @@ from bitfleet.aggregator.api.queries import ALL
 from bitfleet.aggregator.api.queries.members import agent_views, device_agent_views
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.members.rollout_plan import Plan
+from bitfleet.aggregator.members.rollout_plan import RolloutPlan
 from bitfleet.aggregator.storage.tables import Audit
 from bitfleet.protocol.wire.messages import AgentOffer, Status
 
 BUILD = "arm64-3.13"
-STAGES = Plan(shares=(0.2, 0.6, 1.0), tolerance=0.4, soak_s=600.0)
+STAGES = RolloutPlan(shares=(0.2, 0.6, 1.0), tolerance=0.4, soak_s=600.0)
 
 
 def add(fleet: Fleet, version: str = "0.2.0", build: str = BUILD) -> None:
@@ -189,7 +189,7 @@ def test_an_operator_stops_it(fleet: Fleet) -> None:
 def test_invalid_stages_are_rejected(fleet: Fleet, shares: tuple[float, ...]) -> None:
     contents = rollout.contents_of(small_bundle())
     with pytest.raises(CommandRefused, match="expected increasing values ending in 1"):
-        rollout.add_agent(fleet.shared, "0.2.0", contents, "0" * 64, 1, bytes(64), Plan(shares=shares))
+        rollout.add_agent(fleet.shared, "0.2.0", contents, "0" * 64, 1, bytes(64), RolloutPlan(shares=shares))
 
 
 def test_an_invalid_bundle_is_rejected() -> None:

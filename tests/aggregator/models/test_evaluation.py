@@ -135,7 +135,7 @@ def test_a_second_day_that_lowers_the_figure_is_no_fall(fleet: Fleet) -> None:
     def fall(version: int, right: int, **more: object) -> object:
         judges(a, version, {("cup", "cup"): right, ("bowl", "cup"): 200 - right}, **more)
         with fleet.context.store.transaction() as session:
-            found = ratings.released_fall(session, fleet.context)
+            found = ratings.released_drop(session, fleet.context)
             ratings.save_reports(session, fleet.context)
         return found
 

@@ -16,7 +16,7 @@ from support.fleets.fleet import Fleet, Opener, trained
 from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
 from bitfleet.aggregator.models import exports
-from bitfleet.aggregator.models.export_set import Handout, HandoutError, Selection, hand_out
+from bitfleet.aggregator.models.export_set import ExportSet, ExportSetError, Selection, collect_files
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.state_dir import DATABASE
@@ -36,11 +36,11 @@ def no_bar(done: int, total: int) -> None:
 
 def handed(
     fleet: Fleet, /, *names: str, groups: tuple[str, ...] = (), everyone: bool = False, **options: Any
-) -> Handout:
+) -> ExportSet:
     reader = StoreReader(fleet.folder / DATABASE).of(MAIN)
     selection = Selection(names, groups, everyone)
     options = {"progress": no_bar} | options
-    return hand_out(reader, BlobReader(fleet.shared.blobs.folder), selection, **options)
+    return collect_files(reader, BlobReader(fleet.shared.blobs.folder), selection, **options)
 
 
 def populate(fleet: Fleet, count: int, *precisions: str) -> None:
@@ -115,7 +115,7 @@ def test_the_exported_files_equal_those_that_the_fleet_would_make(fleet: Fleet) 
 def test_a_solved_classifier_is_handed_out_behind_the_quantized_network(open_fleet: Opener) -> None:
     fleet = ready(open_fleet(SOLVED))
     joined(fleet, "a", ant=range(20), bee=range(20))
-    with pytest.raises(HandoutError, match="version 0 knows no classes yet"):
+    with pytest.raises(ExportSetError, match="version 0 knows no classes yet"):
         handed(fleet, "a")
     round_of(fleet)
     found = handed(fleet, "a").files["W8A8"]
@@ -142,7 +142,7 @@ def test_a_lost_or_damaged_file_is_made_again_with_its_fleets_name(
     trained(fleet)
     (row,) = fleet.rows(Export)
     damage(fleet.shared.blobs.path(row.digest))
-    with pytest.raises(HandoutError, match="need the fleet's name, and no earlier export has it: give --fleet"):
+    with pytest.raises(ExportSetError, match="need the fleet's name, and no earlier export has it: give --fleet"):
         handed(fleet, "a")
     cache = Cache(tmp_path / "cache")
     found = handed(fleet, "a", fleet="test", cache=cache)
@@ -189,7 +189,7 @@ def test_unknown_names_groups_and_rounds_are_reported(fleet: Fleet) -> None:
         ({"everyone": True, "number": 7}, "round 7 is not known: expected one from 0 to 1"),
     ]
     for options, expected in cases:
-        with pytest.raises(HandoutError) as refused:
+        with pytest.raises(ExportSetError) as refused:
             handed(fleet, fleet="test", **options)
         assert str(refused.value) == expected
     for name, expected in (
@@ -197,7 +197,7 @@ def test_unknown_names_groups_and_rounds_are_reported(fleet: Fleet) -> None:
         ("pi-2", "device 'pi-2' is revoked"),
         ("pi-3", "device 'pi-3' has no precision yet: that is decided when a round opens"),
     ):
-        with pytest.raises(HandoutError) as refused:
+        with pytest.raises(ExportSetError) as refused:
             handed(fleet, name, fleet="test")
         assert str(refused.value) == expected
     found = handed(fleet, "pi-5", groups=("pi-1*",), fleet="test")
@@ -211,7 +211,7 @@ def test_a_plain_word_is_a_group_and_a_pattern_matches_names(fleet: Fleet) -> No
             session.get_one(Device, name).group = group
     for wanted, expected in (("kitchen", ["pi-1", "pi-3"]), ("pi-3", ["pi-2"]), ("pi-[01]", ["pi-0", "pi-1"])):
         assert list(handed(fleet, groups=(wanted,), fleet="test").precisions) == expected
-    with pytest.raises(HandoutError, match="groups are: kitchen, pi-3; a pattern of names has a"):
+    with pytest.raises(ExportSetError, match="groups are: kitchen, pi-3; a pattern of names has a"):
         handed(fleet, groups=("attic",), fleet="test")
 
 

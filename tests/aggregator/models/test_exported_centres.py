@@ -36,7 +36,7 @@ def test_no_exported_file_has_centres(open_fleet: Opener, tmp_path: Path, has_ea
         with_card = http.get("/api/v1/export/W8A8/model", headers=ADMIN).content
     everyone = export_set.Selection(everyone=True)
     exported = (
-        export_set.hand_out(fleet.context.store, fleet.shared.blobs, everyone, progress=ignore).files["W8A8"].model
+        export_set.collect_files(fleet.context.store, fleet.shared.blobs, everyone, progress=ignore).files["W8A8"].model
     )
     assert exported == from_page == (tmp_path / "model-1-W8A8.onnx").read_bytes()
     assert (sha256(exported).hexdigest() == digest) != has_early_agent

@@ -16,12 +16,12 @@ from bitfleet.aggregator.planner.judging import (
     judge,
 )
 from bitfleet.aggregator.planner.next_work import (
+    FlipPictures,
     MakeRung,
     Measure,
     Merge,
     Solve,
     Train,
-    TurnPictures,
     next_action,
     reasons,
 )
@@ -202,9 +202,9 @@ ABSENT = MissingData(classes=("cat",), holders=("a",))
     [
         (RungState("int4", is_quantized=False), None),
         (RungState("int4", candidate=Version(6, gap=replace(ABSENT, is_arriving=True))), None),
-        (RungState("int4", is_quantized=False, failure="no memory"), TurnPictures("int8", 5)),
-        (RungState("int4", candidate=Version(6, gap=ABSENT)), TurnPictures("int8", 5)),
-        (RungState("int4", RELEASED), TurnPictures("int8", 5)),
+        (RungState("int4", is_quantized=False, failure="no memory"), FlipPictures("int8", 5)),
+        (RungState("int4", candidate=Version(6, gap=ABSENT)), FlipPictures("int8", 5)),
+        (RungState("int4", RELEASED), FlipPictures("int8", 5)),
     ],
 )
 def test_flips_and_the_work_after_them_wait_only_for_a_rung_that_is_on_its_way(lower, action):

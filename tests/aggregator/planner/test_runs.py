@@ -8,7 +8,16 @@ from types import SimpleNamespace
 import pytest
 
 from bitfleet.aggregator.planner.next_work import Train, awaits_teacher, next_round
-from bitfleet.aggregator.planner.runs import RETRY_S, Kind, LastRun, Outset, Run, next_run, plan_second_run, rate_factor
+from bitfleet.aggregator.planner.runs import (
+    RETRY_S,
+    LastRun,
+    Outset,
+    Run,
+    RunKind,
+    next_run,
+    plan_second_run,
+    rate_factor,
+)
 from bitfleet.aggregator.planner.snapshot import RungState, Snapshot, Trainers, Version
 from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.protocol.classifier.held_out import Score
@@ -18,8 +27,8 @@ pytestmark = pytest.mark.quick
 MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "learning.md"
 FIRST = Run()
 ALONE = Run(plans_second=False)
-SECOND = Run(Kind.SECOND, plans_second=False)
-REPEAT = Run(Kind.REPEAT, plans_second=False)
+SECOND = Run(RunKind.SECOND, plans_second=False)
+REPEAT = Run(RunKind.REPEAT, plans_second=False)
 
 
 OUTDATED = [{"pictures": 80}, {"classes": 1}, {"is_refitted": True}]

@@ -25,7 +25,7 @@ from support.servers.mqtt_client import eventually
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import Busy
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.members.rollout_plan import Plan
+from bitfleet.aggregator.members.rollout_plan import RolloutPlan
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
@@ -136,7 +136,7 @@ def test_a_command_does_not_wait_for_a_whole_batch_of_slow_messages(
 
 def test_devices_are_asked_to_run_a_newer_agent(fleet: Fleet) -> None:
     fleet.connected("pi-1", birth={"build": "arm64-3.13"})
-    rollout.add_agent(fleet.shared, "0.2.0", rollout.contents_of(small_bundle()), "0" * 64, 1, bytes(64), Plan())
+    rollout.add_agent(fleet.shared, "0.2.0", rollout.contents_of(small_bundle()), "0" * 64, 1, bytes(64), RolloutPlan())
     with coordinating(fleet):
         eventually(lambda: fleet.rows(Trial), "the first device's turn")
 

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 from support.inputs.strategies import SMALL
 
-from bitfleet.aggregator.planner.bits.layers import Plan, plan
+from bitfleet.aggregator.planner.bits.layers import LayerPlan, plan
 from bitfleet.aggregator.planner.solver import Infeasible
 from bitfleet.protocol.costs.energy import bops, model_bytes
 from bitfleet.protocol.model.precision import Precision
@@ -15,7 +15,7 @@ FREE = [layer.name for layer in SMALL.layers if layer.weight_shape is not None a
 LOSSES = {name: {bits: (index % 5 + 1) * 10.0 * 4.0**-bits for bits in WIDTHS} for index, name in enumerate(FREE)}
 
 
-def uniform(bits: int) -> Plan:
+def uniform(bits: int) -> LayerPlan:
     return plan(SMALL, {name: {bits: losses[bits]} for name, losses in LOSSES.items()})
 
 

@@ -19,7 +19,7 @@ from bitfleet.aggregator.dashboard import device as device_page
 from bitfleet.aggregator.dashboard.ladder import chart
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.models import evaluation
-from bitfleet.aggregator.models.export_set import Selection, hand_out
+from bitfleet.aggregator.models.export_set import Selection, collect_files
 from bitfleet.aggregator.planner.accuracy import Rating
 from bitfleet.aggregator.planner.rungs.ranking import RungStatus, credited_accuracies, objections_for
 from bitfleet.aggregator.planner.rungs.reasons import UNMEASURED, Blocked, Objection
@@ -299,7 +299,9 @@ def test_the_ladder_shows_the_accuracy_of_a_versions_evaluation(ladder: Ladder) 
 def test_export_writes_the_rung_of_each_device(ladder: Ladder) -> None:
     ladder.budget("a", 60)
     ladder.rest()
-    found = hand_out(ladder.fleet.context.store, ladder.fleet.shared.blobs, Selection(everyone=True), progress=ignore)
+    found = collect_files(
+        ladder.fleet.context.store, ladder.fleet.shared.blobs, Selection(everyone=True), progress=ignore
+    )
     assert found.precisions == {"a": "W4A4", "b": "W8A8"}
     for name, rung in found.precisions.items():
         offered = ladder.fleet.shared.blobs.get(ladder.models[name][-1].digest.hex())

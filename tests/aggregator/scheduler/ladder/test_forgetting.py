@@ -67,9 +67,9 @@ def stored(fleet: Fleet, digests: set[str]) -> set[str]:
     return digests & fleet.shared.blobs.digests()
 
 
-def export(fleet: Fleet, number: int | None = None) -> export_set.Handout:
+def export(fleet: Fleet, number: int | None = None) -> export_set.ExportSet:
     everyone = export_set.Selection(everyone=True)
-    return export_set.hand_out(fleet.context.store, fleet.shared.blobs, everyone, number=number, progress=ignore)
+    return export_set.collect_files(fleet.context.store, fleet.shared.blobs, everyone, number=number, progress=ignore)
 
 
 @pytest.mark.smoke
@@ -100,7 +100,7 @@ def test_no_way_out_is_open_while_a_backup_delays_their_deletion(fleet: Fleet) -
         is_problem(http.post("/api/v1/models/3/restore", headers=ADMIN), 409, FORGOTTEN)
         listed = http.get("/api/v1/models", headers=ADMIN).json()
         assert [model["version"] for model in listed if model["is_withheld"]] == [3, 2]
-        with pytest.raises(export_set.HandoutError, match=FORGOTTEN):
+        with pytest.raises(export_set.ExportSetError, match=FORGOTTEN):
             export(fleet, 3)
     fleet.run()
     assert not stored(fleet, taught)
@@ -114,7 +114,7 @@ def test_until_the_next_version_only_devices_get_the_current_one(fleet: Fleet, t
     assert (served(fleet, current), served(fleet, current, "/onnx")) == (current, set())
     assert not served(fleet, {fleet.rows(Model)[3].digest})
     assert not stored(fleet, files_of(fleet, 2))
-    with pytest.raises(export_set.HandoutError, match="wait until the running fleet has made the next version"):
+    with pytest.raises(export_set.ExportSetError, match="wait until the running fleet has made the next version"):
         export(fleet)
     with client_of(api_context_of(fleet)) as http:
         assert http.get("/api/v1/export/W8A8/model?version=3", headers=ADMIN).status_code == 409
@@ -164,7 +164,7 @@ def test_the_audit_log_tells_what_an_earlier_release_has_forgotten(fleet: Fleet)
     with fleet.shared.store.transaction() as session:
         session.execute(delete(KeyValue).where(KeyValue.name.contains("forgotten")))
     fleet.upgrade()
-    with pytest.raises(export_set.HandoutError, match=FORGOTTEN):
+    with pytest.raises(export_set.ExportSetError, match=FORGOTTEN):
         export(fleet, 2)
     assert not served(fleet, files_of(fleet, 2, 3))
     fleet.run()
