@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.metadata import PREFIX
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, Kind, Layer, Norm
 from bitfleet.protocol.model.feature_layers import cell_weights, cells
@@ -32,7 +33,6 @@ from bitfleet.protocol.operators.onnx_file import FLOAT, UINT8, Node, Tensor, at
 # --- Reading the exact file ---
 
 Array = npt.NDArray[Any]
-PREFIX: Final = "bitfleet."
 
 
 class Inexpressible(Exception):

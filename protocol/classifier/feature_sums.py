@@ -29,7 +29,7 @@ import msgpack
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError, Unsupported
+from bitfleet.protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError
 from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.wire.messages import MAX_CLASSES, MAX_PAYLOAD_BYTES
 from bitfleet.protocol.wire.reader import Reader
@@ -54,7 +54,6 @@ MAX_SCALE: Final = 20
 """The largest scale of a classifier's scores (`confidence`)."""
 CAPABILITY: Final = "feature-sums"
 """A device that can compute feature sums lists this among its codecs."""
-_START: Final = "<BI"
 _ZLIB_HEADER: Final = b"\x78\x01"
 _LAST_BLOCK: Final = b"\x03\x00"
 """An empty block that ends a stream (RFC 1951)."""
@@ -316,7 +315,7 @@ def read_header(data: bytes | memoryview) -> tuple[SumsHeader, Reader]:
 def start(magic: bytes, head: dict[int, Any]) -> bytes:
     """Encode the preamble: a four-letter magic, the version and a length-prefixed header."""
     header = msgpack.packb(head)
-    return magic + struct.pack(_START, VERSION, len(header)) + header
+    return magic + struct.pack("<BI", VERSION, len(header)) + header
 
 
 def read_start(data: bytes | memoryview, magic: bytes, most_bytes: int) -> tuple[dict[int, Any], Reader]:
@@ -326,12 +325,8 @@ def read_start(data: bytes | memoryview, magic: bytes, most_bytes: int) -> tuple
         RemoteProtocolError: the data is not in this format and version.
     """
     reader = Reader(data)
-    found = bytes(reader.take(4, "magic"))
-    if found != magic:
-        raise Malformed(f"magic {found.hex()}: expected {magic.hex()} for sums of features")
-    version, length = struct.unpack(_START, reader.take(struct.calcsize(_START), "version"))
-    if version != VERSION:
-        raise Unsupported(f"sums of version {version}: this side reads {VERSION}")
+    reader.expect_format(magic, VERSION, "sums of features")
+    (length,) = struct.unpack("<I", reader.take(4, "header length"))
     if length > most_bytes:
         raise Malformed(f"header of {length} bytes: expected at most {most_bytes}")
     return unpack_map(bytes(reader.take(length, "header")), most_bytes), reader

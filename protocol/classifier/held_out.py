@@ -19,14 +19,14 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS, MAX_INPUTS, Int64
-from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.wire.messages import MAX_CLASSES, HeldBack
 from bitfleet.protocol.wire.reader import Reader, finite
 
 MAGIC: Final = b"BFHO"
 VERSION: Final = 1
-_START: Final = "<BHH"
+_SIZES: Final = struct.Struct("<HH")
 SCORE_MAGIC: Final = b"BFSC"
 _SCORE: Final = "<IIIf"
 CORRECTION: Final = "model_labelled_correction"
@@ -154,11 +154,7 @@ def decode_score(data: bytes | memoryview) -> Score:
         RemoteProtocolError: for any other bytes, and for a score that no pictures could have.
     """
     reader = Reader(data)
-    magic = bytes(reader.take(4, "magic"))
-    if magic != SCORE_MAGIC:
-        raise Malformed(f"magic {magic.hex()}: expected {SCORE_MAGIC.hex()} for a score")
-    if (version := reader.byte("version")) != VERSION:
-        raise Unsupported(f"score of version {version}: this side reads {VERSION}")
+    reader.expect_format(SCORE_MAGIC, VERSION, "a score")
     score = Score(*struct.unpack(_SCORE, reader.take(struct.calcsize(_SCORE), "score")))
     reader.finish()
     if max(score.right, score.held_back) > score.pictures or not -score.held_back <= score.merit <= 2 * score.held_back:
@@ -169,7 +165,7 @@ def decode_score(data: bytes | memoryview) -> Score:
 def encode(held_out: HeldOut) -> bytes:
     """Encode the classifiers. Rounding to 16 bits rarely changes a prediction."""
     _, classes, width = held_out.layers_FKJ.shape
-    start = MAGIC + struct.pack(_START, VERSION, width - 1, classes)
+    start = MAGIC + bytes([VERSION]) + _SIZES.pack(width - 1, classes)
     layers = held_out.layers_FKJ.astype("<f2")
     return start + held_out.labels_K.astype("<u2").tobytes() + layers.tobytes()
 
@@ -181,12 +177,8 @@ def decode(data: bytes | memoryview) -> HeldOut:
         RemoteProtocolError: for any bytes that `encode` does not produce.
     """
     reader = Reader(data)
-    magic = bytes(reader.take(4, "magic"))
-    if magic != MAGIC:
-        raise Malformed(f"magic {magic.hex()}: expected {MAGIC.hex()} for held-out classifiers")
-    version, inputs, classes = struct.unpack(_START, reader.take(struct.calcsize(_START), "version"))
-    if version != VERSION:
-        raise Unsupported(f"held-out classifiers of version {version}: this side reads {VERSION}")
+    reader.expect_format(MAGIC, VERSION, "held-out classifiers")
+    inputs, classes = _SIZES.unpack(reader.take(_SIZES.size, "sizes"))
     if not (0 < inputs <= MAX_INPUTS and 0 < classes <= MAX_CLASSES):
         raise Malformed(f"held-out classifiers for {classes} classes and {inputs} inputs")
     labels_K = np.frombuffer(reader.take(2 * classes, "labels"), "<u2").astype(np.int64)

@@ -18,7 +18,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.protocol.codec.bitpack import pack, unpack
+from bitfleet.protocol.codec.bitpack import pack, packed_bytes, unpack
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.wire.reader import Reader, read_varint, varint
@@ -64,13 +64,8 @@ class Huffman:
                 raise Malformed("Huffman table marks a symbol as the only one but lists others")
             return np.full(count, lengths_S.argmax(), dtype=np.uint8)
         _check_complete(lengths_S)
-        size = read_varint(reader, packed_words(count), "bytes of Huffman words")
+        size = read_varint(reader, packed_bytes(count, LONGEST), "bytes of Huffman words")
         return _decode_words(np.frombuffer(reader.take(size, "Huffman words"), dtype=np.uint8), count, lengths_S)
-
-
-def packed_words(count: int) -> int:
-    """Return the maximum size of `count` words in bytes."""
-    return -(-count * LONGEST // 8)
 
 
 def _lengths(counts_S: Int64) -> UInt8:

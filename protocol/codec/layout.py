@@ -19,7 +19,7 @@ import numpy as np
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.floats import Sizes
 from bitfleet.protocol.codec.recipe import Recipe
-from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Role, TensorSpec
 from bitfleet.protocol.model.precision import FP32, Precision, join, parse_several
 from bitfleet.protocol.wire.reader import Reader
@@ -123,12 +123,7 @@ def read_header(data: bytes | memoryview) -> tuple[Header, Reader]:
         RemoteProtocolError: not a payload of this version, or a header with unknown or contradictory values.
     """
     reader = Reader(data)
-    magic = bytes(reader.take(2, "magic"))
-    if magic != MAGIC:
-        raise Malformed(f"magic {magic.hex()}: expected {MAGIC.hex()} for a bitfleet payload")
-    version = reader.byte("version")
-    if version != VERSION:
-        raise Unsupported(f"payload version {version}: this side reads {VERSION}")
+    reader.expect_format(MAGIC, VERSION, "a bitfleet payload")
     (length,) = struct.unpack("<H", reader.take(2, "header length"))
     if length > MAX_HEADER_BYTES:
         raise Malformed(f"header of {length} bytes: expected at most {MAX_HEADER_BYTES}")

@@ -29,7 +29,7 @@ from bitfleet.protocol.errors import Malformed, Unsupported
 from bitfleet.protocol.model.architecture import Architecture, Kind, Layer
 from bitfleet.protocol.model.precision import Int8, Precision, join, parse_several
 from bitfleet.protocol.model.weights import grid_of, leading_bits, require_nested
-from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.reader import Reader, inflate
 
 MAGIC: Final = b"BFN"
 VERSION: Final = 2
@@ -172,16 +172,8 @@ def _read_text(reader: Reader, what: str) -> str:
 
 
 def _inflated(reader: Reader, limit: int, what: str) -> bytes:
-    """Decompress a zlib stream, rejecting it as soon as it exceeds `limit` bytes."""
     (length,) = struct.unpack("<I", reader.take(4, f"length of the {what}"))
-    stream = zlib.decompressobj()
-    try:
-        content = stream.decompress(reader.take(length, what), limit)
-    except zlib.error as error:
-        raise Malformed(f"{what}: {error}") from error
-    if not stream.eof or stream.unused_data:
-        raise Malformed(f"{what}: expected one whole zlib stream of at most {limit} bytes")
-    return content
+    return inflate(reader.take(length, what), limit, what)
 
 
 def _read_codes(reader: Reader, architecture: Architecture, layer: Layer) -> Int8:

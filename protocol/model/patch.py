@@ -13,8 +13,8 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.protocol.errors import Malformed, Unsupported
-from bitfleet.protocol.wire.reader import Reader, read_varint, varint
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.wire.reader import Reader, inflate, read_varint, varint
 
 MAGIC: Final = b"BFPT"
 VERSION: Final = 1
@@ -77,13 +77,7 @@ def steps(patch: bytes, base_bytes: int, most_bytes: int) -> Iterator[tuple[memo
     """Yield each step's new bytes, and the start and length of its piece of the base. Raises as `apply` does."""
     _read_head(reader := Reader(patch))
     left = read_varint(reader, most_bytes, "patched size")
-    stream = zlib.decompressobj()
-    try:
-        body = Reader(stream.decompress(reader.rest(), left + _BLOCK))
-    except zlib.error as error:
-        raise Malformed(f"patch: {error}") from error
-    if not stream.eof or stream.unused_data:
-        raise Malformed("patch: expected one complete zlib stream")
+    body = Reader(inflate(reader.rest(), left + _BLOCK, "patch"))
     while body.peek(1) is not None:
         new = body.take(read_varint(body, left, "new bytes"), "new bytes")
         start = read_varint(body, base_bytes, "start in the base")
@@ -95,10 +89,7 @@ def steps(patch: bytes, base_bytes: int, most_bytes: int) -> Iterator[tuple[memo
 
 
 def _read_head(reader: Reader) -> bytes:
-    if (magic := bytes(reader.take(len(MAGIC), "magic"))) != MAGIC:
-        raise Malformed(f"magic {magic.hex()}: expected {MAGIC.hex()} for a patch")
-    if (version := reader.byte("version")) != VERSION:
-        raise Unsupported(f"patch of version {version}: this side reads {VERSION}")
+    reader.expect_format(MAGIC, VERSION, "a patch")
     return bytes(reader.take(32, "digest of the base"))
 
 

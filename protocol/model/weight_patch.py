@@ -22,11 +22,11 @@ import numpy.typing as npt
 
 from bitfleet.protocol.codec import bitpack
 from bitfleet.protocol.codec.rotation import stream
-from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import Int8, UInt8
 from bitfleet.protocol.operators import onnx_file
 from bitfleet.protocol.operators.onnx_file import Tensor
-from bitfleet.protocol.wire.reader import Reader, read_varint, varint
+from bitfleet.protocol.wire.reader import Reader, inflate, read_varint, varint
 
 MAGIC: Final = b"BFWP"
 VERSION: Final = 1
@@ -162,10 +162,7 @@ def apply(source: bytes, patch: bytes, most_bytes: int) -> bytes:
 
 
 def _read_head(reader: Reader) -> str:
-    if (magic := bytes(reader.take(len(MAGIC), "magic"))) != MAGIC:
-        raise Malformed(f"magic {magic.hex()}: expected {MAGIC.hex()} for a weight patch")
-    if (version := reader.byte("version")) != VERSION:
-        raise Unsupported(f"weight patch of version {version}: this side reads {VERSION}")
+    reader.expect_format(MAGIC, VERSION, "a weight patch")
     return _read_text(reader)
 
 
@@ -209,11 +206,4 @@ def _deflated(data: bytes, strategy: int = zlib.Z_DEFAULT_STRATEGY) -> bytes:
 
 def _inflated(reader: Reader, most_bytes: int) -> bytes:
     deflated = reader.take(read_varint(reader, 1 << 31, "length of a stream"), "stream")
-    inflater = zlib.decompressobj()
-    try:
-        data = inflater.decompress(deflated, most_bytes + 1)
-    except zlib.error as error:
-        raise Malformed(f"weight patch: {error}") from error
-    if len(data) > most_bytes or not inflater.eof or inflater.unused_data:
-        raise Malformed(f"weight patch: expected a complete zlib stream of at most {most_bytes} bytes")
-    return data
+    return inflate(deflated, most_bytes, "weight patch")

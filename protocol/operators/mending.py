@@ -26,6 +26,7 @@ from bitfleet.protocol.operators.onnx_file import (
     encode_field,
     graph_fields,
     metadata,
+    metadata_fields,
     walk_fields,
     without_metadata,
 )
@@ -64,11 +65,7 @@ def _with_unique_keys(model: bytes) -> bytes:
     entries = metadata(model)
     if len(entries) == len(Fields(model).messages[METADATA_FIELD]):
         return model
-    pairs = (
-        encode_field(METADATA_FIELD, encode_field(1, key.encode()) + encode_field(2, text.encode()))
-        for key, text in entries.items()
-    )
-    return b"".join([without_metadata(model, entries.keys()), *pairs])
+    return b"".join([without_metadata(model, entries.keys()), *metadata_fields(entries)])
 
 
 def _with_zeros_by_channel(model: bytes) -> bytes:

@@ -158,10 +158,7 @@ def new_model(
         encode_field(_PRODUCER, b"bitfleet"),
         encode_field(_OPSET, _number(2, opset)),
     ]
-    head += [
-        encode_field(METADATA_FIELD, encode_field(1, key.encode()) + encode_field(2, text.encode()))
-        for key, text in facts.items()
-    ]
+    head += metadata_fields(facts)
     return b"".join([*head, _tag(GRAPH_FIELD, _BYTES), varint(sum(map(len, parts))), *parts])
 
 
@@ -209,10 +206,7 @@ def edited(model: bytes, constants: Iterable[Tensor], facts: Mapping[str, str]) 
         name = Tensor.parse(value).name if number == INITIALIZER_FIELD and not isinstance(value, int) else ""
         graph += graph_fields((), [new[name]]) if name in new else [raw]
     others = [raw for number, _, raw in walk_fields(model) if number not in {GRAPH_FIELD, METADATA_FIELD}]
-    pairs = [
-        encode_field(METADATA_FIELD, encode_field(1, key.encode()) + encode_field(2, text.encode()))
-        for key, text in facts.items()
-    ]
+    pairs = metadata_fields(facts)
     return b"".join([*others, _tag(GRAPH_FIELD, _BYTES), varint(sum(map(len, graph))), *graph, *pairs])
 
 
@@ -235,6 +229,11 @@ def producer_and_domains(model: bytes) -> tuple[str, set[str]]:
     """Return the program that wrote a file, and the operator sets that it imports."""
     fields = Fields(model)
     return fields.text(_PRODUCER), {Fields(opset).text(1) for opset in fields.messages[_OPSET]}
+
+
+def metadata_fields(entries: Mapping[str, str]) -> list[bytes]:
+    pairs = (encode_field(1, key.encode()) + encode_field(2, text.encode()) for key, text in entries.items())
+    return [encode_field(METADATA_FIELD, pair) for pair in pairs]
 
 
 def graph_fields(nodes: Iterable[Node], constants: Iterable[Tensor]) -> list[Bytes]:

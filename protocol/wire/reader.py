@@ -1,13 +1,14 @@
-"""A cursor over received bytes that checks lengths before allocating memory, and variable-length integers."""
+"""A cursor over received bytes that checks lengths before allocating memory, with zlib streams and varints."""
 
 import struct
+import zlib
 from math import isfinite
 from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.protocol.errors import Incomplete, Malformed, Refusal
+from bitfleet.protocol.errors import Incomplete, Malformed, Refusal, Unsupported
 from bitfleet.protocol.model.precision import Float32
 
 Floats = TypeVar("Floats", bound=npt.NDArray[np.floating[Any]])
@@ -31,6 +32,14 @@ class Reader:
         piece = self._rest[:count]
         self._rest = self._rest[count:]
         return piece
+
+    def expect_format(self, magic: bytes, version: int, what: str) -> None:
+        """Read the magic and the version byte with which `what` begins. Raises Unsupported for another version."""
+        found = bytes(self.take(len(magic), "magic"))
+        if found != magic:
+            raise Malformed(f"magic {found.hex()}: expected {magic.hex()} for {what}")
+        if (stated := self.byte("version")) != version:
+            raise Unsupported(f"{what} of version {stated}: this side reads {version}")
 
     def peek(self, count: int) -> memoryview | None:
         """Return the next `count` bytes without consuming them, or None if fewer are left."""
@@ -71,6 +80,18 @@ def finite(values_N: Floats, what: str) -> Floats:
 
 def _not_finite(what: str) -> Malformed:
     return Malformed(f"{what}: every value must be finite", Refusal.NOT_FINITE)
+
+
+def inflate(deflated: bytes | memoryview, most_bytes: int, what: str) -> bytes:
+    """Decompress one whole zlib stream. Raises Malformed, and stops early, if it has more than `most_bytes`."""
+    stream = zlib.decompressobj()
+    try:
+        data = stream.decompress(deflated, most_bytes + 1)
+    except zlib.error as error:
+        raise Malformed(f"{what}: {error}") from error
+    if len(data) > most_bytes or not stream.eof or stream.unused_data:
+        raise Malformed(f"{what}: expected one whole zlib stream of at most {most_bytes} bytes")
+    return data
 
 
 def varint(number: int) -> bytes:
