@@ -26,9 +26,9 @@ few hundred pictures.
 """
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -53,8 +53,6 @@ HARM: Final = 0.05
 """On photographs, shuffled labels lower the lead of the others' classes by 0.05 to 0.25; correct ones raise it."""
 
 Float64 = npt.NDArray[np.float64]
-Part = TypeVar("Part", bound=Hashable)
-Load = Callable[[Part], FeatureSums]
 
 
 @dataclass(frozen=True)
@@ -134,37 +132,6 @@ def _weighted(x_NJ: Float64, roots: int) -> Float64:
     mean_I = x_NJ[:, :-1].mean(axis=0)
     v_NI = (x_NI - mean_I) / layout_ridge(x_NI.var(axis=0), roots)
     return np.column_stack([v_NI, 10 - 1 / LAYOUT_RIDGE - v_NI @ mean_I])
-
-
-def contradicting(
-    total: FeatureSums, devices: int, suspects: Sequence[Part], load: Load[Part], roots: int = 0
-) -> list[Part]:
-    """Return the suspects whose labels clearly conflict with the other devices', worst first.
-
-    These are always fewer than half of all devices: with two devices, either could be the wrong one. A fleet also
-    considers which labels came first, so the aggregator uses `protocol.classifier.conflicts` instead.
-
-    Args:
-        total: the feature sums of all devices.
-        devices: the number of devices.
-        suspects: the devices to evaluate.
-        load: loads one device's feature sums, so that they need not all stay in memory.
-        roots: as in `solve`.
-    """
-    from bitfleet.protocol.classifier.conflicts import Examiner  # noqa: PLC0415 (it is built on this module)
-
-    examiner = Examiner(roots)
-
-    def harm(part: Part) -> float:
-        conflicts = examiner.conflicts(load(part), total, is_included=True)
-        return max((each.harm for each in conflicts if each.is_clear), default=0.0)
-
-    found = list[Part]()
-    for part in sorted(suspects, key=harm, reverse=True):
-        if 2 * (len(found) + 1) < devices and harm(part):
-            total -= load(part)
-            found.append(part)
-    return found
 
 
 def targets(sums: FeatureSums, labels: Sequence[int]) -> Float64:

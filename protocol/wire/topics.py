@@ -190,10 +190,9 @@ class Right:
     act: Act
     levels: tuple[str, ...]
 
-    def filter(self, root: str, own: str, any_level: str = "+") -> str:
+    def filter(self, root: str, own: str) -> str:
         """Build the topic filter. `own` is the device's name, or the broker's placeholder for it."""
-        words = {ID: own, ANY: any_level}
-        return "/".join((root, *(words.get(level, level) for level in self.levels)))
+        return "/".join((root, *(own if level == ID else level for level in self.levels)))
 
 
 ID: Final = "<id>"

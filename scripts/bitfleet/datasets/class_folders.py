@@ -297,11 +297,9 @@ class _Folder:
         return is_named or not _BESIDE_SPLITS.isdisjoint(_words(self.name)) or not has_pictures
 
 
-def by_class(
-    names: Iterable[str], *, held_out: bool = False, depth: int = 0, known: KnownClasses = ()
-) -> dict[str, list[str]]:
+def by_class(names: Iterable[str], *, held_out: bool = False, known: KnownClasses = ()) -> dict[str, list[str]]:
     """Group the files in class folders by class, sorted by class name. The arguments are those of `layout_of`."""
-    return layout_of(names, held_out=held_out, depth=depth, known=known).classes
+    return layout_of(names, held_out=held_out, known=known).classes
 
 
 def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0, known: KnownClasses = ()) -> Layout:

@@ -1,8 +1,9 @@
 """Choose the reader for a data source."""
 
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from bitfleet.common.files.cache import schedule_expiry
 from bitfleet.datasets.dataset import Classes, DataError, Dataset
@@ -11,14 +12,6 @@ from bitfleet.protocol.model.architecture import Shape
 if TYPE_CHECKING:
     from bitfleet.datasets.class_folders import KnownClasses
     from bitfleet.datasets.source import LabelledPictures
-
-
-class Reader(Protocol):
-    """Opens one kind of source."""
-
-    def __call__(self, source: Path, /, *, held_out: bool) -> "LabelledPictures":
-        """Open the source. If it is split, `held_out` selects the split."""
-        ...
 
 
 def load(source: Path, *, input_shape: Shape, classes: Classes = None) -> Dataset:
@@ -62,7 +55,7 @@ def open_source(source: Path, *, held_out: bool = False, known: "KnownClasses" =
     if not is_label_file and is_archive(source):
         source = unpacked(source)
     if source.is_dir() and has_idx(source):
-        reader: Reader = open_idx
+        reader: Callable[..., LabelledPictures] = open_idx
     elif source.is_dir() or is_label_file or file.is_dir():
         reader = partial(open_folder, known=known)
     elif source.is_file() and is_npz(source):

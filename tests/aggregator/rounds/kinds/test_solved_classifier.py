@@ -3,8 +3,9 @@
 import numpy as np
 import pytest
 
+from bitfleet.protocol.classifier.conflicts import Examiner, Sides, Standing
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
-from bitfleet.protocol.classifier.ridge import contradicting, solve
+from bitfleet.protocol.classifier.ridge import solve
 
 CLASSES, INPUTS, STEP = 6, 24, 0.02
 
@@ -19,7 +20,11 @@ def _pictures(count, seed=0, labels=None):
 
 
 def _contradicting(parts):
-    return contradicting(sum(parts[1:], parts[0]), len(parts), range(len(parts)), parts.__getitem__)
+    def add_up(some):
+        return sum((parts[at] for at in some[1:]), parts[some[0]])
+
+    standings = dict.fromkeys(range(len(parts)), Standing.CHANGED)
+    return list(Sides(standings, parts.__getitem__, add_up, Examiner()).decide(standings).held_back)
 
 
 def _answers(solved, codes_NI):
