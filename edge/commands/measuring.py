@@ -21,9 +21,9 @@ from bitfleet.common.files.cache import LADDERS, working_folder
 from bitfleet.common.files.formats import JSON
 from bitfleet.common.files.outputs import check_output, write_output
 from bitfleet.common.os_errors import describe
-from bitfleet.common.progress import StepTimer
 from bitfleet.common.spelling import spell
-from bitfleet.common.terminal import console, say, spinner_or_lines
+from bitfleet.common.status_line import status_line
+from bitfleet.common.terminal import console, say
 from bitfleet.edge.commands.options import STDOUT
 from bitfleet.edge.connection.sharing import fleet_contact
 from bitfleet.edge.inference.kernel_choice import chosen_session, has_agents_kernels
@@ -147,11 +147,10 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
 
 def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], stack: ExitStack) -> Ladder | None:
     contact = None if alone and alone.learned else fleet_contact(settings)
-    timer = StepTimer(time.monotonic)
-    timer.update("making the ladder's files; the first time can take minutes", None)
-    stack.enter_context(spinner_or_lines(console(stderr=True), timer.__str__))
+    step = "making the ladder's files; the first time can take minutes"
+    update = stack.enter_context(status_line(console(stderr=True), step))
     if contact is not None:
-        return ladder_of_fleet(settings, contact, working_folder(LADDERS), timer.update)
+        return ladder_of_fleet(settings, contact, working_folder(LADDERS), update)
     if alone is None:
         return None
     files = alone.ladder_files(at_hand[0].architecture if at_hand else "", working_folder(LADDERS))

@@ -8,7 +8,8 @@ from rich.console import Console
 from rich.text import Text
 
 from bitfleet.common.number_formats import plural
-from bitfleet.common.terminal import Table, console, say, spinner
+from bitfleet.common.status_line import spinner
+from bitfleet.common.terminal import Table, console, say
 from bitfleet.protocol.text import printable
 
 REASON = "refused twice: the lens is dirty, and every second picture is of the inside of the cupboard"

@@ -14,7 +14,7 @@ from rich.console import Console
 from support.inputs.measure_support import closed_schema, document, measured
 from support.servers.mqtt_client import eventually
 
-from bitfleet.common import terminal
+from bitfleet.common import status_line
 from bitfleet.edge.measure.assessment import Mark, entries_of, marks_of, with_reading
 from bitfleet.edge.measure.document import Limits, read_document, write_document
 from bitfleet.edge.measure.ladder import Ladder, ladder_of_listing
@@ -122,7 +122,7 @@ def test_a_peak_of_memory_is_not_that_of_earlier_work() -> None:
 
 
 def test_a_wait_for_files_is_not_silent_in_a_log(monkeypatch) -> None:
-    monkeypatch.setattr(terminal, "LINE_EVERY_S", 0.01)
+    monkeypatch.setattr(status_line, "LINE_EVERY_S", 0.01)
     log = io.StringIO()
-    with terminal.spinner_or_lines(Console(file=log, force_terminal=False), lambda: "waiting"):
-        eventually(lambda: "waiting\nwaiting" in log.getvalue(), "two lines")
+    with status_line.status_line(Console(file=log, force_terminal=False), "waiting"):
+        eventually(lambda: log.getvalue().count("waiting (") >= 2, "two lines")
