@@ -1,6 +1,7 @@
 """A picture looks the same in every program, whatever its file format."""
 
 import re
+import warnings
 from pathlib import Path
 
 import numpy as np
@@ -131,3 +132,9 @@ def test_a_picture_too_large_for_a_small_board_is_reported(tmp_path: Path, monke
     with pytest.raises(DataError, match="8000×5000 pixels, which take more than half of the memory"):
         read_picture(tmp_path / "map.png", (1, 32, 32))
     assert read_picture(tmp_path / "photo.png", (1, 32, 32)).shape == (1, 32, 32)
+
+
+def test_a_warning_that_pillow_attributes_to_our_reader_is_ignored() -> None:
+    """Deprecations name the caller's module. As errors, they would make every picture count as damaged."""
+    with warnings.catch_warnings(action="error"), picture_file.quietly():
+        warnings.warn_explicit("deprecated", DeprecationWarning, "picture_file.py", 1, picture_file.__name__)

@@ -49,7 +49,7 @@ _SWAPPED: Final = {"B": "L", "L": "B", "N": "B" if sys.byteorder == "little" els
 _DARK: Final = 64
 """If all high bytes of a 16-bit picture are below this, it uses at most 14 bits."""
 _ALL_SIXTEEN_BITS: Final = Levels(0, 1 << 16)
-_IGNORED: Final[Any] = ("ignore", None, Warning, re.compile(r"PIL\.|pillow_heif|edge\.data\."), 0)
+_IGNORED: Final[Any] = ("ignore", None, Warning, re.compile(r"PIL\.|pillow_heif|bitfleet\.datasets\."), 0)
 
 
 def memory_limit_bytes() -> int:
