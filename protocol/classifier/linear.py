@@ -51,7 +51,7 @@ class Counts(NamedTuple):
     correct: int
     wrong: int
     unsure: int
-    confidence: int
+    unknown: int
 
     @property
     def accuracy(self) -> float:
@@ -76,7 +76,7 @@ class LinearClassifier:
     """
 
     names: tuple[str, ...]
-    confidence: UnknownRule | None = None
+    unknown: UnknownRule | None = None
     layer_OJ: Float64 = field(default_factory=lambda: np.empty((0, 0)))
 
     @classmethod
