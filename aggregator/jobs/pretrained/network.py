@@ -440,7 +440,7 @@ def resized_network(folder: Path, pixels: int) -> Path:
     """Make a folder with the default network, for smaller pictures."""
     config: Mapping[str, object] = {**DEFAULT_CONFIG, "input_size": (3, pixels, pixels)}
     folder.mkdir()
-    (folder / CONFIG).write_text(json.dumps(config))
-    (folder / CARD).write_text(f"license: {DEFAULT_LICENCE}\n")
+    (folder / CONFIG).write_text(json.dumps(config), encoding="utf-8")
+    (folder / CARD).write_text(f"license: {DEFAULT_LICENCE}\n", encoding="utf-8")
     (folder / WEIGHTS).symlink_to(DEFAULT.fetch(WEIGHTS, DEFAULT_SHA256))
     return folder
