@@ -31,7 +31,7 @@ def released_package(folder):
     environment = release.check_out(last_release(), folder)
     (folder / "release.pub").write_text(RELEASE_KEY.public.raw.hex())
     options = ["--architecture", "amd64", "--release-key", "release.pub", "--output", "."]
-    (program,) = folder.glob("scripts/bitfleet/**/package/__main__.py")  # its folder differs between releases
+    (program,) = folder.glob("scripts/*/package/__main__.py")  # its folder differs between releases
     subprocess.run([sys.executable, "-P", program, "deb", *options], cwd=folder, env=environment, check=True)
     return next(folder.glob("*.deb"))
 

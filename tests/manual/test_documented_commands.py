@@ -106,9 +106,8 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "weights-9.bf": lambda reader: first_weights(reader.home),
     "model-9-W8A8.onnx": lambda reader: next((reader.home / "out").glob("model-*-W8A8.onnx")).name,
     "rpicam-vid -t 0 --width 640 --height 480 --codec yuv420 -o -": lambda _: "head -c 921600 /dev/zero",  # two frames
-    "scripts/package key": lambda _: (
-        f"{sys.executable} -m bitfleet.provisioning.package key"
-    ),  # scripts make an environment
+    # The script would make an environment.
+    "scripts/package key": lambda _: f"PYTHONPATH={ROOT}/scripts/lib {sys.executable} -m package key",
 }
 """Replacements for placeholders, and for text that cannot run in a test."""
 

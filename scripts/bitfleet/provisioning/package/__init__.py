@@ -1,1 +1,1 @@
-"""The agent as a Debian package and as signed bundles: `scripts/package`."""
+"""The agent for boards: its slot, as a Debian package or as a signed bundle."""

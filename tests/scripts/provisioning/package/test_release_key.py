@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
+from package.__main__ import main
 
 from bitfleet.edge.agent.agent_update import read_key
 from bitfleet.protocol.wire.signing import SigningKey
-from bitfleet.provisioning.package.__main__ import main
 from bitfleet.provisioning.package.bundle import make_key, read_private, read_public
 from bitfleet.provisioning.package.libraries import PackageError
 

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 import uv_install
+from package import script_locks
+from package.script_locks import Platform
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from bitfleet.provisioning.package import script_locks
 from bitfleet.provisioning.package.libraries import PYTHON
-from bitfleet.provisioning.package.script_locks import Platform
 
 pytestmark = pytest.mark.quick
 

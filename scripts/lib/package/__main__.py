@@ -23,7 +23,7 @@ from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.provisioning.package import bundle, debian, slot
 from bitfleet.provisioning.package.bundle import make_key, read_private, read_public
 from bitfleet.provisioning.package.libraries import TARGETS, PackageError, Target
-from bitfleet.provisioning.package.script_locks import write_script_locks
+from package.script_locks import write_script_locks
 
 
 def main() -> None:

@@ -1,0 +1,1 @@
+"""scripts/package: the command, and the locks of the scripts."""
