@@ -17,7 +17,7 @@ from rich.text import Text
 from bitfleet.aggregator.api.round_results import COLUMNS, RoundResult, rounds_as_csv
 from bitfleet.common.files.formats import CHART, check_ending
 from bitfleet.common.files.outputs import write_output
-from bitfleet.common.number_formats import plural
+from bitfleet.common.number_formats import percent, plural
 from bitfleet.common.terminal import Table
 from bitfleet.errors import Error, as_error
 from bitfleet.model import Model, StrPath, path_of
@@ -184,8 +184,8 @@ def _summary_cells(row: SystemResult) -> list[str]:
     return [
         row.system,
         row.precision,
-        _percent(row.accuracy_before),
-        _percent(row.accuracy),
+        percent(row.accuracy_before),
+        percent(row.accuracy),
         "–".join(f"{100 * bound:.1f}" for bound in row.accuracy_interval),
         f"{100 * low:.1f}–{100 * high:.1f}" if low < high else "",
         f"{row.bits_up:.2f}",
@@ -211,12 +211,8 @@ def _client_cells(rows: Sequence[ClientResult]) -> list[list[str]]:
                 systems[system, row.precision].setdefault(row.client, []).append(accuracy)
     cells = [["accuracy by client", "runs", *names]]
     for titles, clients in systems.items():
-        cells.append([*titles, *(_percent(fmean(clients[name]) if name in clients else None) for name in names)])
+        cells.append([*titles, *(percent(fmean(clients[name]) if name in clients else None) for name in names)])
     return cells
-
-
-def _percent(share: float | None) -> str:
-    return "" if share is None else f"{100 * share:.1f} %"
 
 
 def _cell(value: object) -> str:

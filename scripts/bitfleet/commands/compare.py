@@ -15,18 +15,13 @@ from bitfleet.commands.simulate import (
     CsvOption,
     ExcelOption,
     FreshOption,
-    check_outputs,
+    OutputFiles,
     seeds_of,
-    write_file,
-    write_rounds,
 )
-from bitfleet.common.files.formats import JSON
 from bitfleet.common.status_line import warnings_shown
 from bitfleet.common.terminal import console, say
-from bitfleet.common.text import EXCEL_WITHOUT_TABLE
 from bitfleet.comparing import PUBLISHED, FromScratch
 from bitfleet.simulating import name_of
-from bitfleet.simulation.setup import SimulationError
 
 OWN: Final = "Your own system: options as for simulate; a method may be FILE.py:CLASS"
 FLEET: Final = "The simulated fleet"
@@ -118,9 +113,8 @@ def compare(
     Example:
         bitfleet compare --data ~/pictures --preset fbq,qrfl,oqfl,fedaq,fedzip
     """
-    if excel and not csv_file:
-        raise SimulationError(EXCEL_WITHOUT_TABLE)
-    check_outputs(plot, json_file, csv_file, folder)
+    files = OutputFiles(plot, json_file, csv_file, excel)
+    files.check(folder)
     methods = {"recipe": recipe, "merge": merge, "rates": rates}
     settings = methods | {"precision": precision, "downlink": downlink, "optimizer": optimizer}
     own = {key: value for key, value in settings.items() if value}
@@ -154,10 +148,7 @@ def compare(
         raise
     console().print(results)
     say(f"chart: {results.plot(plot)}")
-    if json_file:
-        write_file(json_file, results.as_json().encode(), JSON)
-    if csv_file:
-        write_rounds(csv_file, results, excel=excel)
+    files.write_tables(results)
 
 
 def _listed(names: str) -> list[str]:

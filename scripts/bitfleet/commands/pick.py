@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -28,6 +28,7 @@ from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.inference.sources import examples_below
 from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.errors import Error
 from bitfleet.protocol.classifier.metadata import facts_in, parse_class_names
 from bitfleet.protocol.errors import ProtocolError
@@ -181,17 +182,9 @@ def _model_at_hand() -> Path | None:
 def _default_network(stack: ExitStack) -> Path:
     """Return the file with which a new fleet computes features. It lasts as long as `stack`."""
     try:
-        from bitfleet.aggregator.models import backbone, versions
-        from bitfleet.simulation.local.in_process import Aggregator, fleet_folder, fleet_settings
+        from bitfleet.camera_network import new_network
     except ModuleNotFoundError as error:
         raise Error(lacking(error, "picking without a model", "local-fleet") or str(error)) from error
-    folder = stack.enter_context(fleet_folder())
-    with closing(Aggregator(fleet_settings(folder / "state"))) as fleet:
-        fleet.next_offers()
-        with fleet.context.store.reading() as session:
-            export = backbone.features_file(session, versions.current(session).backbone)
-        if export is None:
-            raise Error("the default network could not be quantized: name a model with --model")
-        file = folder / "features.onnx"
-        file.write_bytes(fleet.blobs.get(export.digest))
+    file = stack.enter_context(temporary_folder()) / "features.onnx"
+    file.write_bytes(new_network())
     return file

@@ -29,7 +29,7 @@ from rich.table import Table
 import bitfleet
 from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.cli import as_script
-from bitfleet.common.files.formats import CHART, CSV, JSON, Format, check_ending
+from bitfleet.common.files.formats import CHART, CSV, JSON, check_ending
 from bitfleet.common.files.outputs import check_output, write_output, write_table
 from bitfleet.common.status_line import warnings_shown
 from bitfleet.common.terminal import console, say_note
@@ -204,9 +204,8 @@ def simulate(
     of 10 (for an accelerator); smoke is r at one-eighth width for 3 rounds, and only shows that it works; default
     is a pretrained fleet of 3 devices.
     """
-    if excel and not csv_file:
-        raise SimulationError(EXCEL_WITHOUT_TABLE)
-    check_outputs(plot_file, json_file, csv_file, folder)
+    files = OutputFiles(plot_file, json_file, csv_file, excel)
+    files.check(folder)
     given = {name: value for name, value in vars(changes).items() if value not in {None, ""}}
     try:
         with warnings_shown():
@@ -231,16 +230,15 @@ def simulate(
     if tier is not Tier.DEFAULT:
         Console().print(details_table(outcomes, label))
     console().print(results)
-    if json_file:
-        write_file(json_file, results.as_json().encode(), JSON)
-    if csv_file:
-        write_rounds(csv_file, results, excel=excel)
+    files.write_tables(results)
     if plot_file and (tier is Tier.DEFAULT or baselines):
         results.plot(plot_file)
     elif plot_file:
         from bitfleet.simulation.chart import details_chart  # matplotlib takes half a second
 
-        write_file(plot_file, details_chart(outcomes, label, plot_file.suffix.lower().removeprefix(".")), CHART)
+        drawn = details_chart(outcomes, label, plot_file.suffix.lower().removeprefix("."))
+        with _writing(plot_file):
+            write_output(plot_file, drawn, CHART)
 
 
 def details_table(outcomes: Sequence[Outcome], label: str) -> Table:
@@ -280,22 +278,32 @@ def seeds_of(seeds: str) -> list[int]:
     return list(map(int, seeds.split(",")))
 
 
-def check_outputs(plot_file: Path | None, json_file: Path | None, csv_file: Path | None, folder: Path) -> None:
-    if plot_file:
-        check_ending(plot_file, CHART)  # even a pipe's name chooses the format
-    check_output("--plot", plot_file, made=folder)
-    check_output("--json", json_file, JSON, made=folder)
-    check_output("--csv", csv_file, CSV, made=folder)
+@dataclass(frozen=True)
+class OutputFiles:
+    """The files that `simulate` and `compare` write when all runs have finished."""
 
+    plot: Path | None
+    json: Path | None
+    csv: Path | None
+    excel: bool
 
-def write_file(path: Path, data: bytes, form: Format) -> None:
-    with _writing(path):
-        write_output(path, data, form)
+    def check(self, folder: Path) -> None:
+        """Fail now instead of after hours. The files may be in `folder`, which the runs create."""
+        if self.excel and not self.csv:
+            raise SimulationError(EXCEL_WITHOUT_TABLE)
+        if self.plot:
+            check_ending(self.plot, CHART)  # even a pipe's name chooses the format
+        check_output("--plot", self.plot, made=folder)
+        check_output("--json", self.json, JSON, made=folder)
+        check_output("--csv", self.csv, CSV, made=folder)
 
-
-def write_rounds(path: Path, results: "bitfleet.Results", *, excel: bool = False) -> None:
-    with _writing(path):
-        write_table(path, results.as_csv(), say_note, excel=excel)
+    def write_tables(self, results: "bitfleet.Results") -> None:
+        if self.json:
+            with _writing(self.json):
+                write_output(self.json, results.as_json().encode(), JSON)
+        if self.csv:
+            with _writing(self.csv):
+                write_table(self.csv, results.as_csv(), say_note, excel=self.excel)
 
 
 @contextmanager

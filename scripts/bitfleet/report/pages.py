@@ -25,6 +25,7 @@ from bitfleet.report.plots import COLOURS, INK, inline, page
 def fill_template(template: str, /, **values: object) -> str:
     """Render a template of this folder. Values are escaped unless they are marked as safe."""
     environment = Environment(loader=FileSystemLoader(Path(__file__).parent), autoescape=True)
+    environment.globals.update(percent=percent, span=span)
     environment.filters["printable"] = printable
     return environment.get_template(template).render(values)
 
@@ -51,9 +52,7 @@ def model_report(model: Model, evaluation: Evaluation | None, template: str = "m
         mistakes=[each for each in mistakes if each.confidence < SUSPECT_CONFIDENCE],
         plots=_plots(model.rungs),
         loss_plot=_loss_plot,
-        span=span,
         as_range=as_range,
-        percent=percent,
         thumbnail=partial(_thumbnail, model),
         heat_map=partial(_heat_map, model),
         most_thumbnails=MOST_THUMBNAILS,

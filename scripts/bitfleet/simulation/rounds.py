@@ -328,10 +328,6 @@ def correct_answers(setup: Setup, file: bytes, precision: Precision, test_slice:
     return np.equal(classifier.decide(logits_NL, None, labels_N).answers_N, labels_N)
 
 
-def count_correct(setup: Setup, file: bytes, precision: Precision, test_slice: slice, processor: str) -> int:
-    return int(correct_answers(setup, file, precision, test_slice, processor).sum())
-
-
 def model_file(model: GlobalModel, method: str, classes: tuple[str, ...], name: str) -> bytes:
     """Export a final model at one of the precisions that it was evaluated at."""
     precision = Precision.parse(name)

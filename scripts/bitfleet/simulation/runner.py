@@ -23,7 +23,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from bitfleet.aggregator.context import ignore
 from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError
-from bitfleet.common.number_formats import span
+from bitfleet.common.number_formats import percent, span
 from bitfleet.common.status_line import logging_progress
 from bitfleet.common.terminal import shown
 from bitfleet.edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
@@ -80,7 +80,7 @@ def _status(setup: Setup, state: State) -> str:
     words = [f"round {state.number}/{setup.rounds}"]
     if state.loss:
         words.append(f"loss {state.loss[-1]:.3f}")
-    words += [f"{name} {100 * values[-1]:.1f} %" for name, values in list(state.accuracy.items())[:1]]
+    words += [f"{name} {percent(values[-1])}" for name, values in list(state.accuracy.items())[:1]]
     return "  ".join(words)
 
 

@@ -13,6 +13,7 @@ from PIL import Image
 from reproduce.published import quick
 
 from bitfleet.commands.compare import compare
+from bitfleet.common.number_formats import percent
 from bitfleet.comparing import chance_note, network_for, pretrained_systems, scratch_systems
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.simulation.chart import chart
@@ -126,5 +127,5 @@ def test_all_presets_are_compared_without_pytorch(digits: Path, tmp_path: Path) 
     assert rows["fbq"]["up_bytes"] < plain["up_bytes"] / 20
     assert rows["oqfl"]["inference_mj"] < plain["inference_mj"]
     assert rows["fedaq"]["radio_j"] < plain["radio_j"]
-    assert f"{100 * plain['accuracy']:.1f} %" in ran.stdout
+    assert percent(plain["accuracy"]) in ran.stdout
     assert ET.parse(tmp_path / "compare.svg").getroot().tag.endswith("svg")

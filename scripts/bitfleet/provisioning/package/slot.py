@@ -47,21 +47,19 @@ def extension_modules() -> list[str]:
     return [each["name"] for each in _extensions()]
 
 
-def _compiler(machine: str) -> list[str]:
-    """Return the command of Zig's C compiler for Linux on every processor of the kind `machine`, such as aarch64."""
-    return [sys.executable, "-m", "ziglang", "cc", "-target", f"{machine}-linux-gnu.2.{OLDEST_GLIBC}"]
-
-
-def _compile_into(site: Path, machine: str, module: str) -> None:
-    """Build `module` for `machine`, where Python finds it below `site`. Raises CalledProcessError with the messages.
+def compile_for(site: Path, target: Target, module: str) -> None:
+    """Build `module` with Zig's C compiler for every processor of the target's kind, where Python finds it in `site`.
 
     The same sources and compiler give the same bytes on any computer, in any folder.
     """
-    target = site.joinpath(*module.split(".")).with_suffix(".abi3.so")
-    command = [*_compiler(machine), *extension_flags(module), "-shared", "-fPIC", "-s", f"-ffile-prefix-map={ROOT}=."]
-    files = [*extension_sources(module), SUPPORT / "x86_features.c"]
-    command += [f"-I{NATIVE}", f"-I{SUPPORT}", "-o", str(target), *map(str, files), "-lm"]
-    subprocess.run(command, capture_output=True, text=True, check=True)
+    library = site.joinpath(*module.split(".")).with_suffix(".abi3.so")
+    compiler = [sys.executable, "-m", "ziglang", "cc", "-target", f"{target.machine}-linux-gnu.2.{OLDEST_GLIBC}"]
+    command = [*compiler, *extension_flags(module), "-shared", "-fPIC", "-s", f"-ffile-prefix-map={ROOT}=."]
+    sources = [*extension_sources(module), SUPPORT / "x86_features.c"]
+    command += [f"-I{NATIVE}", f"-I{SUPPORT}", "-o", str(library), *map(str, sources), "-lm"]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    if ran.returncode != 0:
+        raise PackageError(f"cannot compile {module} for {target.architecture}:\n{ran.stderr[-2000:]}")
 
 
 def _extension(module: str) -> dict[str, Any]:
@@ -164,10 +162,3 @@ def copy_agent(site: Path) -> None:
 def _write(path: Path, data: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
-
-
-def compile_for(site: Path, target: Target, module: str) -> None:
-    try:
-        _compile_into(site, target.machine, module)
-    except subprocess.CalledProcessError as error:
-        raise PackageError(f"cannot compile {module} for {target.architecture}:\n{error.stderr[-2000:]}") from None

@@ -11,15 +11,13 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from rich import box
-from rich.table import Table
 
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.records import DeviceChoice, Saving
 from bitfleet.aggregator.planner.rungs.advice import describe_savings
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.files.outputs import write_output
-from bitfleet.common.number_formats import plural
+from bitfleet.common.number_formats import plural, span
 from bitfleet.common.status_line import status_line
 from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.picture_file import read_picture
@@ -38,7 +36,7 @@ from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.model.rungs import RungNamer, parse_rung
 from bitfleet.report.pages import model_report
 from bitfleet.report.plots import COLOURS, MUTED
-from bitfleet.simulation.demo import PREFIX, DemoError, console, name_of, say
+from bitfleet.simulation.demo import PREFIX, DemoError, console, name_of, print_results, say
 from bitfleet.simulation.demo.dealing import Dealt, count
 from bitfleet.simulation.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, Step
 from bitfleet.simulation.local.photo_fleet import Json, Photographs, infer, link, need_of
@@ -94,15 +92,6 @@ class Row:
             f"{self.sent_bytes / 1e6:.0f}",
             f"{self.received_bytes / 1e6:.0f}",
         )
-
-
-def _results_table(rows: Sequence[Row]) -> Table:
-    made = Table(title="Results by device", title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    for at, header in enumerate(HEADERS):
-        made.add_column(header, justify="left" if at < 2 else "right", no_wrap=True)
-    for row in rows:
-        made.add_row(*row.cells)
-    return made
 
 
 def result_notes(rows: Sequence[Row], tested: Evaluation) -> Iterator[str]:
@@ -196,7 +185,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             for name, share in shares.items():
                 fleet.join(name, share, inferences_per_day=INFERENCES_PER_DAY)
             first = _first_answer(load(fleet.first_model()), pictures.test)
-            say(f"first prediction, after {time.monotonic() - began_s:.0f} s: {first}")
+            say(f"first prediction, after {span(time.monotonic() - began_s)}: {first}")
             fleet.set_budgets()
             untrained = fleet.untrained_files()
             for name, file in zip(shares, cycle(untrained.values()), strict=False):
@@ -225,7 +214,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
         ]
         report = output / "demo-report.html"
         write_output(report, _report(rows, notes, pictures, load(top), tested(top)).encode())
-    console.print(_results_table(rows))
+    print_results(HEADERS, (row.cells for row in rows))
     for note in notes:
         say(note)
     for rung, file in files.items():

@@ -8,14 +8,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from rich import box
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-from rich.table import Table
 
 from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
 from bitfleet.aggregator.storage.tables import CALIBRATION
 from bitfleet.common.files.outputs import write_output
-from bitfleet.common.number_formats import size
+from bitfleet.common.number_formats import percent, size, span
 from bitfleet.common.status_line import logging_progress
 from bitfleet.edge.storage.files import JOURNAL_FILE
 from bitfleet.edge.storage.journal import read_record
@@ -25,7 +23,7 @@ from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.report.pages import fill_template
 from bitfleet.report.plots import COLOURS, GRID, INK, MUTED, inline, page
-from bitfleet.simulation.demo import PREFIX, DemoError, console, name_of, say
+from bitfleet.simulation.demo import PREFIX, DemoError, console, name_of, print_results, say
 from bitfleet.simulation.local.processes import ProcessFleet
 from bitfleet.simulation.samples import Fleet
 
@@ -81,7 +79,7 @@ class DemoFleet(ProcessFleet):
                 if printed >= status["rounds_planned"] and self._all_installed(printed):
                     return
                 if time.monotonic() > round_began_s + ROUND_TIMEOUT_S:
-                    raise DemoError(f"round {status['round']} is still {status['state']} after {ROUND_TIMEOUT_S:.0f} s")
+                    raise DemoError(f"round {status['round']} is still {status['state']} after {span(ROUND_TIMEOUT_S)}")
                 for _ in range(JOURNAL_POLLS):
                     self._maybe_kill()
                     time.sleep(POLL_S / JOURNAL_POLLS)
@@ -105,10 +103,9 @@ class DemoFleet(ProcessFleet):
         model = self.api.get(f"/api/v1/models/{version}")
         row = self.api.get(f"/api/v1/rounds/{version}")
         accepted = row["tasks"].get("accepted", 0)
-        sent = row["update_bytes"] / 1000
-        plain = row["update_fp32_bytes"] / 1000
-        accuracy = "".join(f"; {e['precision']} {100 * e['accuracy']:.1f} %" for e in model["exports"])
-        say(f"round {version}: {accepted} updates, {sent:.0f} kB instead of {plain:.0f}{accuracy}; {took_s:.0f} s")
+        sizes = f"{size(row['update_bytes'])} instead of {size(row['update_fp32_bytes'])}"
+        accuracy = "".join(f"; {each['precision']} {percent(each['accuracy'])}" for each in model["exports"])
+        say(f"round {version}: {accepted} updates, {sizes}{accuracy}; {span(took_s)}")
 
     def _all_installed(self, version: int) -> bool:
         return all(device["model_version"] == version for device in self.api.every("/api/v1/devices"))
@@ -239,14 +236,20 @@ def _facts(network: Architecture, fleet: Fleet, wall_s: float) -> dict[str, str]
         "energy": "of 100,000 inferences a day, modelled: measured latency × power of a busy core",
         "machine": f"{platform.machine()}, Python {platform.python_version()}",
         "versions": ", ".join(f"{name} {version(name)}" for name in ("onnxruntime", "numpy", "bitfleet")),
-        "time": f"{wall_s:.0f} s",
+        "time": span(wall_s),
     }
 
 
 # --- The report and the table ---
 
 
-def scratch_report(result: dict[str, Any]) -> str:
+HEADERS: Final = (
+    *("device", "\nruns", "takes\nJ/day", "accu-\nracy", "model\nkB", "p50\nms"),
+    *("sent\nkB", "of\nfp32", "recvd\nkB", "of\nfp32"),
+)
+
+
+def scratch_report(result: Json) -> str:
     colours = dict(zip(result["precisions"], COLOURS, strict=False))
     plots = {
         "accuracy": _accuracy_plot(result, colours),
@@ -257,7 +260,7 @@ def scratch_report(result: dict[str, Any]) -> str:
     return fill_template("scratch_demo.html.j2", plots=plots, colours=colours, **result)
 
 
-def _accuracy_plot(result: dict[str, Any], colours: dict[str, str]) -> str:
+def _accuracy_plot(result: Json, colours: dict[str, str]) -> str:
     figure, axes = page("model version", "accuracy on the hold-out set")
     for precision in result["precisions"]:
         points = [
@@ -274,7 +277,7 @@ def _accuracy_plot(result: dict[str, Any], colours: dict[str, str]) -> str:
     return inline(figure)
 
 
-def _bytes_plot(result: dict[str, Any]) -> str:
+def _bytes_plot(result: Json) -> str:
     figure, axes = page("", "bytes per device and round")
     names = ("sent", "sent, fp32", "received", "received, fp32")
     values = [result["per_round"][key] for key in ("up", "up_fp32", "down", "down_fp32")]
@@ -284,7 +287,7 @@ def _bytes_plot(result: dict[str, Any]) -> str:
     return inline(figure)
 
 
-def _energy_plot(result: dict[str, Any], colours: dict[str, str]) -> str:
+def _energy_plot(result: Json, colours: dict[str, str]) -> str:
     figure, axes = page("", "J per day (modelled)")
     devices = [device for device in result["devices"] if device["needs_j_per_day"] is not None]
     names, needs = zip(*((device["name"], device["needs_j_per_day"]) for device in devices), strict=True)
@@ -293,7 +296,7 @@ def _energy_plot(result: dict[str, Any], colours: dict[str, str]) -> str:
     return inline(figure)
 
 
-def _size_plot(result: dict[str, Any], colours: dict[str, str]) -> str:
+def _size_plot(result: Json, colours: dict[str, str]) -> str:
     figure, axes = page("ONNX file, kB", "accuracy on the hold-out set")
     for export in result["exports"]:
         axes.scatter(export["model_bytes"] / 1000, export["accuracy"], s=60, color=colours[export["precision"]])
@@ -309,28 +312,23 @@ def _size_plot(result: dict[str, Any], colours: dict[str, str]) -> str:
     return inline(figure)
 
 
-def show_result(result: dict[str, Any]) -> None:
-    table = Table(title="Results by device", title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    table.add_column("device")
-    table.add_column("\nruns")
-    table.add_column("takes\nJ/day", justify="right")
-    headers = ("accu-\nracy", "model\nkB", "p50\nms", "sent\nkB", "of\nfp32", "recvd\nkB", "of\nfp32")
-    for header in headers:
-        table.add_column(header, justify="right", no_wrap=True)
-    for device in result["devices"]:
-        table.add_row(
-            device["name"],
-            device["precision"],
-            f"{device['needs_j_per_day']:.0f}",
-            f"{100 * device['accuracy']:.1f} %",
-            f"{device['model_bytes'] / 1000:.0f}",
-            f"{device['p50_ms']:.2f}",
-            f"{device['update_bytes'] / 1000:.0f}",
-            f"1/{device['up_ratio']:.1f}",
-            f"{device['received_bytes'] / 1000:.0f}",
-            f"1/{device['down_ratio']:.1f}",
-        )
-    console.print(table)
+def _cells(device: Json) -> tuple[str, ...]:
+    return (
+        device["name"],
+        device["precision"],
+        f"{device['needs_j_per_day']:.0f}",
+        percent(device["accuracy"]),
+        f"{device['model_bytes'] / 1000:.0f}",
+        f"{device['p50_ms']:.2f}",
+        f"{device['update_bytes'] / 1000:.0f}",
+        f"1/{device['up_ratio']:.1f}",
+        f"{device['received_bytes'] / 1000:.0f}",
+        f"1/{device['down_ratio']:.1f}",
+    )
+
+
+def show_result(result: Json) -> None:
+    print_results(HEADERS, map(_cells, result["devices"]))
     for reason in dict.fromkeys(device["reason"] for device in result["devices"]):
         say(reason)
     for export in result["exports"]:
