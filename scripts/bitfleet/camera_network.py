@@ -8,17 +8,14 @@ import sys
 from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
-from bitfleet.aggregator.models import backbone
-from bitfleet.aggregator.models import versions
+
+from bitfleet.aggregator.models import backbone, versions
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.storage.files import remove
-from bitfleet.errors import Error
-from bitfleet.errors import as_error
+from bitfleet.errors import Error, as_error
 from bitfleet.export.blas import one_thread
 from bitfleet.export.writer import attach_metadata
-from bitfleet.simulation.local.in_process import Aggregator
-from bitfleet.simulation.local.in_process import fleet_folder
-from bitfleet.simulation.local.in_process import fleet_settings
+from bitfleet.simulation.local.in_process import Aggregator, fleet_folder, fleet_settings
 
 
 def new_network(network: str | None = None) -> bytes:

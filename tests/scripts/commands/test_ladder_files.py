@@ -43,7 +43,7 @@ def test_only_damaged_files_need_the_network_again(tmp_path: Path, monkeypatch: 
     files = ladder_files("", tmp_path)
     whole = files["W8A8"].read_bytes()
     with monkeypatch.context() as offline:
-        offline.setattr("bitfleet.learning.attempt.fleet_settings", unreachable)
+        offline.setattr("bitfleet.simulation.local.in_process.fleet_settings", unreachable)
         assert ladder_files("", tmp_path) == files
         files["W8A8"].write_bytes(whole[:100])
         with pytest.raises(NoLadder, match="the hub cannot be reached"):
