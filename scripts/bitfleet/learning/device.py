@@ -94,9 +94,9 @@ class RememberingDevice(LoneDevice):
             picture_CHW = item.read(model.network.input_shape)
             stamp = sha256(picture_CHW.tobytes()).digest()[:STAMP_BYTES]
             stamps.add(stamp)
-            if stamp not in cache.rows:
-                cache.add([stamp], picture_CHW[None], model)
-            stored_1I = cache.find([stamp])[1]["values"]
+            if stamp not in kept.rows:
+                kept.add([stamp], picture_CHW[None], model)
+            stored_1I = kept.find([stamp])[1]["values"]
             labels_1 = np.array([classifier.names.index(item.label)])
             (answer,), _, (probabilities_O,) = classifier.decide(classifier.logits(stored_1I), stored_1I, labels_1)
             if answer == UNKNOWN_ANSWER:
@@ -104,10 +104,10 @@ class RememberingDevice(LoneDevice):
             return Prediction(item.name, item.label, classifier.names[answer], float(probabilities_O[answer]))
 
         with self._features_kept(model, folder, f"test {splits.test.source}"):
-            cache = cache_in(folder, model)
+            kept = cache_in(folder, model)
             classes = tuple(filter(None, classifier.names))
             evaluation = evaluate_split(splits, classes, predict, progress, model.network.levels)
-            cache.forget_all_but(stamps)
+            kept.forget_all_but(stamps)
         return evaluation
 
     def suspect_labels(self, digest: str) -> tuple[Prediction, ...]:
@@ -116,10 +116,10 @@ class RememberingDevice(LoneDevice):
         names = tuple(filter(None, parse_class_names(model.facts) or ()))
         labelled = in_fleet(open_source(self.data, known=names), None, names)
         with self._features_kept(model, self._site.folder, str(self.data)):
-            cache = cache_in(self._site.folder, model)
-            features = features_of(labelled, model, self._site.folder, file=cache)
+            kept = cache_in(self._site.folder, model)
+            features = features_of(labelled, model, self._site.folder, file=kept)
             suspects = find_suspects(features, names, roots_of(model.network))
-        numbers = {cache.rows.get(stamp): number for number, stamp in enumerate(labelled.pictures.stamps())}
+        numbers = {kept.rows.get(stamp): number for number, stamp in enumerate(labelled.pictures.stamps())}
         return tuple(
             Prediction(
                 labelled.pictures.name_of(numbers[row]),
