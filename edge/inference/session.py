@@ -36,7 +36,7 @@ Opener = Callable[[bytes, int], Any]
 
 SELF_TEST_PICTURES: Final = 2
 UNTESTED: Final = 0
-"""As a batch size, it skips the self-test. `Session.answer` makes the same checks on real pictures."""
+"""As a batch size, it skips the self-test. `Session.logits_and_features` makes the same checks on real pictures."""
 INPUT_NAME: Final = "pictures"
 OUTPUT_NAME: Final = "logits"
 INPUT_TYPE: Final = "tensor(uint8)"

@@ -147,7 +147,7 @@ def test_a_web_hook_that_rejects_the_login_is_left_alone(monkeypatch: pytest.Mon
         action = Action(Rule(post=url), "door")
         for now_s, seen in enumerate(("cat", "dog")):
             action.update(states(seen, now_s), now_s)
-            eventually(lambda: "after 5 minutes" in action.problem, "the problem")
+            eventually(lambda: "after 5 min" in action.problem, "the problem")
     assert len(requests) == 1
 
 

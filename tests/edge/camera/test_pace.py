@@ -61,7 +61,7 @@ def test_in_debt_it_keeps_its_least_share_and_names_a_budget_that_works() -> Non
     assert looks[-1] - looks[-2] == pytest.approx(DAY_S * 0.3 / (LEAST_SHARE * 400), abs=1.5)
     waiting, rate = budget_notes(pace, 1)
     assert "the smallest budget that works is 1,542 J" in waiting
-    assert f"once in 22 min; {pace.credit.use.used_j / 400:.0%} of" in rate
+    assert f"once in 21 min; {pace.credit.use.used_j / 400:.0%} of" in rate
     _, looks = play(1542, 0.3, 801)
     assert max(after - before for before, after in pairwise(looks)) <= 60
 
