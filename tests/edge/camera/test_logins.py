@@ -161,7 +161,7 @@ def test_brokers_and_programs_are_not_asked_again_either(tmp_path: Path) -> None
         finally:
             mosquitto.kill()
     with reading(command=["sh", "-c", "echo 401 Unauthorized >&2"]) as running:
-        says(running, "after 5 minutes")
+        says(running, "after 5 min")
 
 
 @pytest.mark.processes
@@ -171,7 +171,7 @@ def test_an_rtsp_camera_with_md5_sha256_and_tls(pem: Path) -> None:
         with reading(url) as running:
             sees(running, "blue")
         with reading(url.replace("admin:", "admin:wrong")) as running:
-            says(running, "rejected; the next try is after 5 minutes")
+            says(running, "rejected; the next try is after 5 min")
     with rtsp_camera(PASSWORD, pem) as (_, url):
         with reading(url) as running:
             says(running, pin_of(pem))
@@ -193,7 +193,7 @@ def test_an_rtsp_camera_with_md5_sha256_and_tls(pem: Path) -> None:
         with reading(f"rtsp://admin:{TYPED}@{host}/cam") as running:
             sees(running, "blue")
         with reading(f"rtsp://admin:wrong@{host}/cam") as running:
-            says(running, "after 5 minutes")
+            says(running, "after 5 min")
     assert len(logins) == 1
 
 
