@@ -125,3 +125,4 @@ class TrainingView(BaseModel):
     cost: TrainingCost | None = Field(description="null if not recorded, or if devices behind leaves took part")
     is_unproven: bool = Field(default=False, description="whether the validation pictures resemble those of training")
     is_second_run: bool = Field(default=False, description="whether it is the longer run that follows a released one")
+    is_paused: bool = Field(default=False, description="whether it is unfinished, and waits until rounds are resumed")

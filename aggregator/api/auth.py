@@ -15,7 +15,7 @@ from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from bitfleet.aggregator.api import problems
-from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.context import ACTION_OF_ROUTE, ApiContext
 from bitfleet.aggregator.api.users import TooManyWrongTokens, digest_of
 from bitfleet.aggregator.api.views.members import DEVICE
 from bitfleet.aggregator.roles import ANONYMOUS, Actor, least
@@ -80,7 +80,8 @@ def _who(request: Request, authorization: str) -> Actor:
 
 
 def _require_role(request: Request, actor: Actor) -> None:
-    needed = least(request.scope["route"].name)
+    route = request.scope["route"].name
+    needed = least(route)
     request.state.actor = actor
     if actor.may(needed):
         return
@@ -91,6 +92,8 @@ def _require_role(request: Request, actor: Actor) -> None:
             f" or a user's token ({spell('user add')})",
             {"WWW-Authenticate": "Bearer"},
         )
+    if request.method != "GET" or route in ACTION_OF_ROUTE:  # fetching a device's log is a command too
+        api_context(request).require(route, request.path_params.get("name", ""))
     raise HTTPException(HTTPStatus.FORBIDDEN, actor.refusal(needed))
 
 

@@ -1,6 +1,7 @@
 """The parts of the service that the HTTP API uses."""
 
 import logging
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -12,9 +13,9 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from bitfleet.aggregator.api.users import AuditQuota, Throttle, digest_of, holder
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.errors import Busy, CommandRefused
+from bitfleet.aggregator.errors import Busy, CommandRefused, Fault
 from bitfleet.aggregator.members.cards import Cards
-from bitfleet.aggregator.roles import ANONYMOUS, Actor, Role
+from bitfleet.aggregator.roles import ANONYMOUS, Actor, Role, least
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.feed import Feed
 from bitfleet.protocol.wire.ladder import LadderListing
@@ -22,6 +23,15 @@ from bitfleet.protocol.wire.ladder import LadderListing
 P = ParamSpec("P")
 T = TypeVar("T")
 HOUR_S: Final = 3600
+ACTION_OF_ROUTE: Final = {
+    "abort": "abort_round",
+    "log_of_device": "request_log",
+    "restore": "go_back",
+    "revoke_devices": "revoke",
+}
+"""The commands that the audit log does not call after their routes."""
+_OBJECT: Final = re.compile(r"[\w@.+-]{1,64}", re.ASCII)
+"""A refused request is not validated, and its object is logged only if it is a plain name."""
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -89,6 +99,19 @@ class ApiContext:
         now = self.fleet.clock()
         if self.quota.admits(f"{self.actor.name} {action}", (int(now), *detail.values()), now):
             self.record_outcome(audit.AuditedCommand(self.actor, action, "", detail))
+
+    def require(self, route: str, about: str = "") -> None:
+        """Raise CommandRefused, and record that, unless the user may run this route's command on the object `about`."""
+        needed = least(route)
+        if self.actor.may(needed):
+            return
+        refusal = self.actor.refusal(needed)
+        action = ACTION_OF_ROUTE.get(route, route)
+        command = audit.AuditedCommand(self.actor, action, about if _OBJECT.fullmatch(about) else "")
+        now = self.fleet.clock()
+        if self.quota.admits(f"{self.actor.name} refused", (int(now), action, command.object), now):
+            self.record_outcome(command, refusal)
+        raise CommandRefused(Fault.FORBIDDEN, refusal)
 
     def record_outcome(self, command: audit.AuditedCommand, outcome: str = audit.DONE) -> None:
         """People must be able to sign in while the disk is full, so a failure is only logged."""

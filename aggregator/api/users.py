@@ -51,6 +51,8 @@ def add_user(fleet: FleetContext, name: str, role: str) -> str:
         check_name(name, "user")
     except ProtocolError as error:
         raise CommandRefused(Fault.INVALID, str(error)) from error
+    if name == LOCAL.name:
+        raise CommandRefused(Fault.INVALID, f"user {name!r}: the audit log calls the administrator's token that")
     if role not in GIVEN:
         raise CommandRefused(Fault.INVALID, f"role {role!r}: expected one of {', '.join(GIVEN)}")
     token = secrets.token_urlsafe(32)
@@ -105,7 +107,7 @@ class Throttle:
 
 
 class AuditQuota:
-    """Keeps sign-ins, downloads and wrong tokens from flooding the audit log."""
+    """Keeps sign-ins, downloads, refused commands and wrong tokens from flooding the audit log."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -10,9 +10,9 @@ from bitfleet.aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFact
 from bitfleet.aggregator.health.problem import (
     CAMERA_REMEDY,
     FLEET_LIMIT,
-    LIMIT_REMEDIES,
     MISSED_WAKE,
     WORDINGS,
+    limit_remedy,
     subject,
 )
 from bitfleet.aggregator.members.rollout import version_order
@@ -405,9 +405,7 @@ def _with_limits(problem: Problem, known: FleetFacts) -> Problem:
     names = set(problem.devices)
     limits = {limit for device in known.devices if device.name in names for limit in device.exceeds or [FLEET_LIMIT]}
     fixed = [device.name for device in known.devices if device.name in names and device.has_fixed_rung]
-    remedy = " ".join(text for limit, text in LIMIT_REMEDIES.items() if limit in limits)
-    if fixed:
-        remedy += f" Or let the fleet choose the rung: {spell('device rung', min(fixed), 'auto')}"
+    remedy = limit_remedy(limits, with_fixed_rung=min(fixed, default=""))
     return replace(problem, remedy=remedy, action="set_budget" if ENERGY in limits else "")
 
 

@@ -123,9 +123,10 @@ def _over_budget(session: JobSession, cause: Cause, names: tuple[str, ...], used
         case Cause.WORK:
             amount = f"{figure(used_j / J_PER_WH)} Wh" if budget.includes_idle else f"{figure(used_j)} J"
             detail = f"it has used {amount}{_largest_use(session, device, now)}"
-    summary = f"{device.id} exceeds its energy budget of {budget}: {detail}"
+    summary = f"{device.id} exceeds its energy budget of {budget.for_people}: {detail}"
     if len(names) > 1:
-        summary = f"{subject(names)} exceed their energy budgets. For example, {device.id} has {budget}, and {detail}"
+        example = f"{device.id} has {budget.for_people}, and {detail}"
+        summary = f"{subject(names)} exceed their energy budgets. For example, {example}"
     remedy = _REMEDIES[cause]
     smallest = advice.smallest(device, used_j if cause is Cause.WORK else 0.0)
     if smallest and device.choice.code not in PREPARING:

@@ -1,6 +1,6 @@
 """The texts of the common problems: summary, usual cause and remedy."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -224,3 +224,11 @@ LIMIT_REMEDIES: Final[Mapping[str, str]] = {
     FLEET_LIMIT: "Raise fleet_uplink_bytes or fleet_j_per_day, or lower min_per_precision, in the job's settings.",
 }
 """The remedy for `Kind.BUDGET`, by exceeded limit."""
+
+
+def limit_remedy(limits: Collection[str], *, with_fixed_rung: str = "") -> str:
+    """Say what helps if these limits are exceeded. `with_fixed_rung` names a device whose fixed rung is the cause."""
+    sentences = [text for limit, text in LIMIT_REMEDIES.items() if limit in limits]
+    if with_fixed_rung:
+        sentences.append(f"Or let the fleet choose the rung: {spell('device rung', with_fixed_rung, 'auto')}")
+    return " ".join(sentences)

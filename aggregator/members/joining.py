@@ -310,18 +310,24 @@ def _enter(session: JobSession, fleet: FleetContext, device: str, public_key: by
 
 
 def _take_over(member: Device, public_key: bytes, now: float) -> None:
-    """Reassign a revoked device's name to a joining device, keeping the operator's settings for that name."""
+    """Reassign a revoked device's name to a joining device, which keeps its display name, group and budgets.
+
+    A fixed rung was chosen for the old board, and would win over the budget on the new one.
+    """
     quarantine.release(member, now)
     member.public_key = public_key
     member.revoked = False
     member.joined_at = now
     member.info = DeviceInfo()
     member.report = DeviceReport()
+    member.fixed_rung = ""
+    member.planned_work_j = None
     member.precision = ""
     member.reason = ""
     member.status = "offline"
     member.seen_at = 0.0
     member.retry_at = 0.0
+    member.train_retry_at = 0.0
 
 
 def create_token(fleet: FleetContext, uses: int, ttl_s: float, note: str = "", group: str = "") -> str:

@@ -96,14 +96,8 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
         old = session.get(Model, version)
         if old is None or not old.released:
             raise KeyError(version)
-        if ladder.is_withdrawn(session, old):
-            cause = "with a device that was forgotten, or before a reset"
-            raise CommandRefused(Fault.CONFLICT, f"model version {version} was fine-tuned {cause}")
-        if forgotten.is_taught(session, old) and not forgotten.is_in_service(session, old):
-            raise CommandRefused(Fault.CONFLICT, forgotten.why_withheld(session, old))
-        if version < credit.last_move(session) and version != backbone.origin(session).version:
-            cause = "the fleet has moved to another network or other features"
-            raise CommandRefused(Fault.CONFLICT, f"model version {version} cannot be restored: {cause}")
+        if why_not := why_not_restorable(session, old):
+            raise CommandRefused(Fault.CONFLICT, why_not)
         in_use = versions.released(session).get(old.rung) if old.backbone else None
     if old.digest not in context.fleet.blobs:
         raise BlobError(f"model version {version} is no longer kept: see keep_rounds and keep_mb, or a backup")
@@ -115,6 +109,18 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
         return _release_again(context, old, in_use, why, ending)
     file = candidates.features_of(context, old, _next_number(context))
     return _make_candidate(context, old, file, why, ending)
+
+
+def why_not_restorable(session: JobSession, old: Model) -> str:
+    """Say what forbids a rollback to a released version, apart from missing files. Empty if nothing does."""
+    if ladder.is_withdrawn(session, old):
+        return f"model version {old.version} was fine-tuned with a device that was forgotten, or before a reset"
+    if forgotten.is_taught(session, old) and not forgotten.is_in_service(session, old):
+        return forgotten.why_withheld(session, old)
+    if old.version < credit.last_move(session) and old.version != backbone.origin(session).version:
+        cause = "the fleet has moved to another network or other features"
+        return f"model version {old.version} cannot be restored: {cause}"
+    return ""
 
 
 def reset(context: JobContext, rung: str | None = None) -> list[str]:

@@ -20,9 +20,10 @@ from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Energy, Round
+from bitfleet.common.number_formats import span
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
 from bitfleet.protocol.costs.energy import MJ_PER_J
-from bitfleet.protocol.wire.messages import Purpose
+from bitfleet.protocol.wire.messages import Purpose, Status
 
 # --- the whole budget, as every screen shows it, and how long a battery lasts ---
 
@@ -30,6 +31,8 @@ KNOWN_AFTER_S: Final = HOUR_S
 """A shorter time says little about a day, because joining takes most of its energy."""
 FRESH_S: Final = HOUR_S
 """How long a device's own figure is shown, after two of its announced absences."""
+RECENT_S: Final = 120.0
+"""A report of this age still describes the present."""
 
 
 class Reading(NamedTuple):
@@ -96,6 +99,19 @@ def used_per_day(session: JobSession, devices: Iterable[Device], now: float) -> 
         if reading.keeps_budget and reading.is_fresh(now) and (day := budgets.used_day(device)):
             found[device.id] = day.total_j
     return found
+
+
+def used_period(device: Device, now: float) -> str:
+    """Say which time a device's used day is from: `the last 3 h`, or `55 s that ended 4 min ago`."""
+    if not budgets.keeps_budget(device):
+        return "the last 24 h"  # of the ledger
+    report = device.report
+    recent_s = report.recent_spending.seconds
+    length = span(min(DAY_S, recent_s if recent_s >= budgets.SHORTEST_S else report.use.seconds))
+    age_s = now - report.account_at
+    if device.status == Status.OFFLINE or age_s > RECENT_S:
+        return f"{length} that ended {span(age_s)} ago"
+    return f"the last {length}"
 
 
 def used_shares(session: JobSession, devices: Iterable[Device], now: float) -> dict[str, float]:

@@ -100,6 +100,11 @@ class Budget:
         return f"{self.joules:.10g} J a day"
 
     @property
+    def for_people(self) -> str:
+        """Like `str`, but with the thousands separated, which `parse` does not accept."""
+        return str(self) if self.is_mains or self.includes_idle else f"{self.joules:,.10g} J a day"
+
+    @property
     def for_api(self) -> float | str:
         return str(self) if self.includes_idle else self.joules
 

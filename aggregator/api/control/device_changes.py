@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from math import isfinite
-from typing import Final
+from typing import Final, NamedTuple
 
 from sqlalchemy import func, select
 
@@ -27,6 +27,8 @@ from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import credentials, display_names, joining
 from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.round_cost import stated_training_j
 from bitfleet.aggregator.scheduler import balance, decisions, energy_ledger, quarantine
 from bitfleet.aggregator.scheduler.ladder import forgetting, network_advice, requests
 from bitfleet.aggregator.scheduler.tasks import mark_missed
@@ -47,7 +49,7 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
     change = checked(change)
     with fleet.store.reading() as session:
         rows = _affected(session, ids, change)
-        before = _choices(session, rows)
+        before = _before(session, rows, change)
         warnings = list(_shortages(session, fleet, rows, change))
         session.expunge_all()  # changes to the rows now stay in memory
         match change:
@@ -68,7 +70,7 @@ def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnsw
     """Change all the devices, or none.
 
     Raises:
-        CommandRefused: a device is unknown, a value is invalid, or there is no device to release.
+        CommandRefused: a device is unknown or removed, a value is invalid, or there is no device to release.
     """
     change = checked_for_apply(change)
     with fleet.store.transaction() as session:
@@ -84,7 +86,7 @@ def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnsw
 
 
 def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: Change) -> list[Effect]:
-    before = _choices(session, rows)
+    before = _before(session, rows, change)
     match change:
         case SetBudget(action="set_budget"):
             _offer(session, fleet, _set_budget(session, fleet, rows, _budget(change)))
@@ -182,25 +184,61 @@ def not_members(names: Sequence[str], hint: str = "") -> CommandRefused:
     return CommandRefused(Fault.NOT_FOUND, f"{subject} of the fleet{hint}")
 
 
+def no_longer_members(names: Sequence[str]) -> CommandRefused:
+    subject = f"{names[0]} was" if len(names) == 1 else f"{some_of(names)} were"
+    return CommandRefused(Fault.CONFLICT, f"{subject} removed from the fleet, so nothing was changed")
+
+
 def _affected(session: JobSession, ids: Sequence[str], change: Change, *, is_brief: bool = False) -> Sequence[Device]:
     rows = devices.by_id(session, ids, is_brief=is_brief)
     if unknown := sorted(set(ids) - {row.id for row in rows}):
         raise not_members(unknown, suggestion(session, unknown[0]))
+    if not isinstance(change, Revoke) and (revoked := [row.id for row in rows if row.revoked]):
+        raise no_longer_members(revoked)
     if isinstance(change, Release) and not (rows := [row for row in rows if row.quarantined]):
         subject = f"device {ids[0]!r} is not" if len(ids) == 1 else "none of these devices is"
         raise CommandRefused(Fault.CONFLICT, f"{subject} in quarantine")
     return rows
 
 
-def _choices(session: JobSession, rows: Sequence[Device]) -> list[Choice | None]:
-    return [choice_of(session, row) for row in rows]
+class _Before(NamedTuple):
+    """A device's precision before a change, and the setting that the change removes."""
+
+    choice: Choice | None
+    removed: str
+
+
+def _before(session: JobSession, rows: Sequence[Device], change: Change) -> list[_Before]:
+    training_j = devices.training_budgets(session) if change.action == "set_training_budget" else {}
+    return [_Before(choice_of(session, row), _removed(row, change, training_j.get(row.id))) for row in rows]
+
+
+def _removed(row: Device, change: Change, training_j: float | None) -> str:
+    """Name the setting that a change takes from a device without putting another in its place."""
+    match change:
+        case SetBudget(action="set_budget"):
+            return _lost_limit("budget", row.override, budgets.budget_of(row), _budget(change))
+        case SetBudget():
+            by_operator = None if training_j is None else Budget(joules=training_j)
+            own = Budget(joules=stated_training_j(row) or MAINS_J_PER_DAY)
+            return _lost_limit("training budget", by_operator, by_operator or own, _budget(change))
+        case SetRung(rung=None) if row.fixed_rung:
+            return f"fixed rung {row.fixed_rung}"
+        case SetGroup(group="") if row.group:
+            return f"group {row.group}"
+    return ""
+
+
+def _lost_limit(name: str, by_operator: Budget | None, in_force: Budget, new: Budget | None) -> str:
+    is_lost = by_operator is not None if new is None else new.is_mains
+    return f"{name} of {in_force.for_people}" if is_lost and not in_force.is_mains else ""
 
 
 def _effects(
-    session: JobSession, fleet: FleetContext, rows: Sequence[Device], before: Sequence[Choice | None]
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], before: Sequence[_Before]
 ) -> list[Effect]:
     return [
-        effect_on(session, row, earlier, rung_namer_of(fleet, row.job))
+        effect_on(session, row, earlier.choice, rung_namer_of(fleet, row.job), removed=earlier.removed)
         for row, earlier in zip(rows, before, strict=True)
     ]
 

@@ -7,7 +7,7 @@ from typing import Final
 from sqlalchemy import select
 
 from bitfleet.aggregator.api.views import some_of
-from bitfleet.aggregator.api.views.changes import Change, ChangeAnswer, Choice, Effect
+from bitfleet.aggregator.api.views.changes import Change, ChangeAnswer, Choice, Effect, Revoke
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.planner import budgets
@@ -21,6 +21,7 @@ from bitfleet.protocol.costs.budget import J_PER_WH
 from bitfleet.protocol.costs.day import Day
 from bitfleet.protocol.costs.limits import ENERGY
 from bitfleet.protocol.model.rungs import RungNamer, parse_rung
+from bitfleet.protocol.wire.messages import Status
 
 NEWEST_FILES: Final = 100
 """Older model files say little about today's accuracy."""
@@ -33,6 +34,9 @@ PARTICIPATION: Final = {
     "revoke": "The fleet loses {}. The model keeps what it has learned.",
     "forget": "The fleet loses {}. A pretrained model forgets these pictures; one trained from scratch does not.",
 }
+_SUCCESSOR: Final = "A board that joins under the name of a removed one gets its group and its budgets."
+_NAMED_REMOVALS: Final = 5
+"""Each of ten thousand devices may have another budget."""
 
 
 # --- figures ---
@@ -44,7 +48,7 @@ def choice_of(session: JobSession, device: Device) -> Choice | None:
     return _choice(session, device, need) if need else None
 
 
-def effect_on(session: JobSession, device: Device, before: Choice | None, named: RungNamer = str) -> Effect:
+def effect_on(session: JobSession, device: Device, before: Choice | None, named: RungNamer, *, removed: str) -> Effect:
     """The effect on a device whose row has been changed."""
     choice = device.choice
     fixed = choice.alternative(device.fixed_rung)
@@ -75,6 +79,8 @@ def effect_on(session: JobSession, device: Device, before: Choice | None, named:
         idle_wh_per_day=budgets.idle_j(device) / J_PER_WH if knows_board else None,
         is_below_idle=budgets.is_below_idle(device),
         battery_days=budget.battery_days(_whole_board_j(device, day)) if knows_board else None,
+        removed=removed,
+        is_offline=device.status == Status.OFFLINE,
     )
 
 
@@ -141,14 +147,15 @@ def describe_effects(change: Change, effects: list[Effect], fleet: FleetContext 
     """The effects, and sentences about them; devices with the same outcome share a sentence."""
     if change.action in PARTICIPATION:
         whom = f"{plural(len(effects), 'device')} with {plural(sum(each.pictures for each in effects), 'picture')}"
-        return ChangeAnswer(effects=effects, summary=[PARTICIPATION[change.action].format(whom)])
+        summary = [PARTICIPATION[change.action].format(whom)]
+        return ChangeAnswer(effects=effects, summary=[*summary, _SUCCESSOR] if isinstance(change, Revoke) else summary)
     if change.action == "set_training_budget":
-        return ChangeAnswer(effects=effects)
+        return ChangeAnswer(effects=effects, warnings=list(_removals(effects)))
     summary = []
     for same in _grouped(effects, _transition):
         named = _rung_namer_for(fleet, same)
         summary.append(f"{_names(same)}: {' '.join(_outcome(same, named))}")
-    return ChangeAnswer(effects=effects, summary=summary, warnings=list(_warnings(effects)))
+    return ChangeAnswer(effects=effects, summary=summary, warnings=[*_removals(effects), *_warnings(effects)])
 
 
 def _rung_namer_for(fleet: FleetContext | None, effects: Sequence[Effect]) -> RungNamer:
@@ -215,6 +222,14 @@ def _as_budget(same: Sequence[Effect]) -> str:
     day_j = max(each.better.day_j for each in same if each.better)
     in_watt_hours = all(each.idle_wh_per_day for each in same)
     return f"{at_least(day_j / J_PER_WH)} Wh a day" if in_watt_hours else f"{at_least(day_j)} J/day"
+
+
+def _removals(effects: Sequence[Effect]) -> Iterator[str]:
+    groups = list(_grouped((each for each in effects if each.removed), lambda each: each.removed))
+    for same in groups[:_NAMED_REMOVALS]:
+        yield f"{_names(same)} {'loses its' if len(same) == 1 else 'lose their'} {same[0].removed}."
+    if others := [each for same in groups[_NAMED_REMOVALS:] for each in same]:
+        yield f"The same goes for {_names(others)}, with other values."
 
 
 def _warnings(effects: Sequence[Effect]) -> Iterator[str]:

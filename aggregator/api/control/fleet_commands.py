@@ -40,6 +40,8 @@ def rename(fleet: FleetContext, device: str, name: str) -> None:
     name = display_names.checked(name, "name")
     with fleet.store.transaction() as session:
         member = _member(session, device)
+        if member.revoked:
+            raise device_changes.no_longer_members([device])
         same = select(Device).where(Device.id != device, (Device.display_name == name) | (Device.id == name))
         for other in session.scalars(same) if name else ():
             if not other.revoked:

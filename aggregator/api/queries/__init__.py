@@ -10,15 +10,14 @@ import binascii
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from http import HTTPStatus
 from typing import Any, Final, Generic, TypeVar
 
-from fastapi import HTTPException
 from pydantic import BaseModel
 from sqlalchemy import ColumnElement, select, tuple_
 from sqlalchemy.orm import InstrumentedAttribute
 
 from bitfleet.aggregator.devices import suggestion
+from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.storage.store import JobSession
@@ -123,9 +122,9 @@ def view(schema: type[M], row: object, **more: Any) -> M:
 
 
 def require_device(session: JobSession, name: str | None) -> None:
-    """Respond with 404 if the named device does not exist."""
+    """Raise CommandRefused if a device is named, and does not exist."""
     if name is not None and session.get(Device, name) is None:
-        raise HTTPException(HTTPStatus.NOT_FOUND, f"device {name!r} is not known{suggestion(session, name)}")
+        raise CommandRefused(Fault.NOT_FOUND, f"device {name!r} is not known{suggestion(session, name)}")
 
 
 def rung_namer_at(session: JobSession, job: Job | None, number: int) -> RungNamer:

@@ -18,6 +18,7 @@ from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView, Live
 from bitfleet.aggregator.api.views.energy import DayView, PartView, RungDayView
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.health.problem import limit_remedy
 from bitfleet.aggregator.health.reading import last_updates
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.models import deployed, evaluation
@@ -27,18 +28,18 @@ from bitfleet.aggregator.planner.budgets import used_day
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.records import Alternative
 from bitfleet.aggregator.planner.rungs import advice, reasons
-from bitfleet.aggregator.planner.rungs.reasons import PREPARING
+from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
 from bitfleet.aggregator.planner.selection import Exclusions
 from bitfleet.aggregator.rounds import eligibility, kinds
 from bitfleet.aggregator.rounds.kinds import tune
 from bitfleet.aggregator.scheduler import balance, quarantine, trainers
 from bitfleet.aggregator.scheduler.ladder import flipping, network_advice
-from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export, Model, RefusalCount, Update
 from bitfleet.protocol.costs.day import NONE, PART_NAMES, Day
 from bitfleet.protocol.errors import Unsupported
-from bitfleet.protocol.model.rungs import parse_typed, stored_name
+from bitfleet.protocol.model.rungs import RungNamer, parse_typed, stored_name
 from bitfleet.protocol.wire.messages import Status
 
 RECEIPTS_SHOWN = 50
@@ -134,7 +135,7 @@ def device_views(
     page = page_of(session, Device, _conditions(only), [*by, Device.id], window, newest_first=descending)
     excluded = eligibility.excluded_of_all_jobs(session, fleet, page.rows)
     standing = _standing(session, page.rows, fleet.clock())
-    return page.map(lambda row: view(DeviceView, row, **_device(fleet, row, excluded), **standing[row.id]))
+    return page.map(lambda row: view(DeviceView, row, **_device(session, fleet, row, excluded), **standing[row.id]))
 
 
 def device_detail(session: JobSession, fleet: FleetContext, name: str) -> DeviceDetail | None:
@@ -150,15 +151,16 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> Device
     counts = session.scalars(select(RefusalCount).where(RefusalCount.device == name))
     context = fleet.jobs[row.job]
     model = model_on(session, context, row)
+    is_use_known = standing[name]["used_j_per_day"] is not None
     return view(
         DeviceDetail,
         row,
-        **_device(fleet, row, excluded),
+        **_device(session, fleet, row, excluded),
         **standing[name],
         public_key=row.public_key.hex(),
         reason_code=row.choice.code,
-        notes=advice.clauses(row, context.job.rung_name),
-        day=day_view(row, standing[name]["model_precision"], is_use_known=standing[name]["used_j_per_day"] is not None),
+        notes=_notes(row, context.job.rung_name),
+        day=_day_view(row, standing[name]["model_precision"], now, is_use_known=is_use_known),
         feasible=row.choice.feasible,
         smallest_budget=advice.smallest(row) if advice.is_too_small(row) and row.choice.code not in PREPARING else "",
         doubts=list(row.choice.doubts),
@@ -196,10 +198,7 @@ def live_views(session: JobSession, context: JobContext, names: Collection[str] 
             Live,
             row,
             **standing[row.id],
-            lifecycle=row.report.lifecycle,
-            is_saving_energy=row.report.is_saving_energy,
             task=row.report.task,
-            progress=row.report.progress,
             not_asked=excluded.get(row.id),
             gain=device_gain(session, context, row) if at < MOST_GAINING_DEVICES else None,
             not_fine_tuning=trainers.why_left_out(session, row, context.job.rung_name),
@@ -230,6 +229,11 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
         error, error_at = devices.last_error(row)
         version = newest.get((row.job, row.precision)) or newest.get((row.job, TOP_RUNG), 0)
         found[row.id] = {
+            "lifecycle": row.report.lifecycle,
+            "is_saving_energy": row.report.is_saving_energy,
+            "progress": row.report.progress,
+            "has_model": bool(row.model_digest or row.report.model_version),
+            "budget": str(budgets.budget_of(row)),
             "offline_since": row.seen_at if row.status == Status.OFFLINE else 0.0,
             "sync_s": row.info_or_blank.sync_s,
             "back_at": liveness.back_at(row.status, row.seen_at, row.info_or_blank.sync_s, now),
@@ -247,18 +251,16 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
     return found
 
 
-def _device(fleet: FleetContext, row: Device, excluded: Exclusions) -> dict[str, Any]:
+def _device(session: JobSession, fleet: FleetContext, row: Device, excluded: Exclusions) -> dict[str, Any]:
     """Return the fields of `DeviceView` that are not columns of the row."""
     report = row.report
     budget = budgets.budget_of(row)
     job = fleet.jobs[row.job].job
     return {
+        "forgotten": row.revoked and _is_forgotten(session, row),
         "architecture": job.strategy.rung_architecture,
-        "budget": str(budget),
         "above_idle_j_per_day": budgets.above_idle_j(row) if budget.includes_idle else None,
         "stated_j_per_day": row.info_or_blank.budget_j_per_day,
-        "lifecycle": report.lifecycle,
-        "progress": report.progress,
         "note": report.note,
         "samples": row.info_or_blank.samples,
         "trains": _trained_by(row, fleet.jobs[row.job]),
@@ -267,6 +269,21 @@ def _device(fleet: FleetContext, row: Device, excluded: Exclusions) -> dict[str,
         "model_version": report.model_version,
         "not_asked": excluded.get(row.id),
     }
+
+
+def _is_forgotten(session: JobSession, row: Device) -> bool:
+    """An earlier board of the same name may have been forgotten."""
+    forgotten_at = entries.DEVICE_FORGOTTEN_AT.look_up(session, row.id)
+    return forgotten_at is not None and forgotten_at >= row.joined_at
+
+
+def _notes(row: Device, named: RungNamer) -> list[str]:
+    """Advise on a fixed rung as the list of problems does."""
+    notes = advice.clauses(row, named)
+    fixed = row.choice.alternative(row.precision)
+    if fixed and row.choice.code == Code.FIXED_EXCEEDS:
+        notes.append(limit_remedy(fixed.exceeds, with_fixed_rung=row.id))
+    return notes
 
 
 def _trained_by(row: Device, context: JobContext) -> str:
@@ -292,7 +309,7 @@ def _quarantine(session: JobSession, row: Device) -> Quarantine:
 # --- a device's day ---
 
 
-def day_view(device: Device, runs: str, *, is_use_known: bool) -> DayView | None:
+def _day_view(device: Device, runs: str, now: float, *, is_use_known: bool) -> DayView | None:
     """Describe the day at the chosen precision, if there is one. The device still `runs` another while it moves."""
     planned = budgets.planned_day(device)
     if planned is None:
@@ -307,7 +324,8 @@ def day_view(device: Device, runs: str, *, is_use_known: bool) -> DayView | None
         limit_j=budgets.day_limit_j(device),
         pictures=round(planned.pictures),
         used_s=used_s,
-        basis=reasons.basis(planned, used, used_s),
+        basis=reasons.basis(planned, used, balance.used_period(device, now)),
+        in_wh=budgets.budget_of(device).includes_idle,
         rungs=sorted(_rungs(device, planned, runs), key=lambda each: -each.planned_j),
     )
 
@@ -340,6 +358,7 @@ def _rungs(device: Device, planned: Day, runs: str) -> Iterator[RungDayView]:
             is_awaited=name == awaited and need.is_pending,
             is_fixed=name == device.fixed_rung,
             is_withheld=bool(need.objection) and not need.is_pending,
+            is_offline=device.status == Status.OFFLINE,
         )
         yield RungDayView(
             precision=name, planned_j=day.total_j, source=day.network.source, exceeds=list(need.exceeds), state=state

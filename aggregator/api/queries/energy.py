@@ -22,7 +22,7 @@ from bitfleet.aggregator.api.views.energy import (
     HistoryView,
     Step,
 )
-from bitfleet.aggregator.scheduler.balance import Balance, balances
+from bitfleet.aggregator.scheduler.balance import Balance, balances, used_period
 from bitfleet.aggregator.storage.history import DAY_S, DAYS, FIGURES, FLEET, HOURS, hours_since
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Energy, Round, Update
@@ -38,10 +38,10 @@ Rows = Sequence[Any]
 
 def account_views(session: JobSession, devices: Sequence[Device], now: float) -> list[AccountView]:
     found = balances(session, devices, now)
-    return [_account_view(device, found[device.id]) for device in devices]
+    return [_account_view(device, found[device.id], now) for device in devices]
 
 
-def _account_view(device: Device, balance: Balance) -> AccountView:
+def _account_view(device: Device, balance: Balance, now: float) -> AccountView:
     return view(
         AccountView,
         balance.spent,
@@ -51,6 +51,7 @@ def _account_view(device: Device, balance: Balance) -> AccountView:
         pictures=round(balance.spent.pictures),
         budget=str(balance.budget),
         budget_used=balance.used,
+        used_period="" if balance.used is None else used_period(device, now),
         charge_percent=balance.charge_percent,
         is_charging=device.report.is_charging,
         battery_days=balance.battery_days,

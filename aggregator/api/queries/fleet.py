@@ -11,7 +11,7 @@ from bitfleet.aggregator.api.queries.devices import device_counts, live_views
 from bitfleet.aggregator.api.queries.energy import energy_totals
 from bitfleet.aggregator.api.queries.ladder import progress_view
 from bitfleet.aggregator.api.queries.models import evaluation_view, fleet_gain, newest_version, running_models
-from bitfleet.aggregator.api.queries.rounds import update_bytes
+from bitfleet.aggregator.api.queries.rounds import round_controls, update_bytes
 from bitfleet.aggregator.api.views.energy import EnergyTotal
 from bitfleet.aggregator.api.views.fleet import (
     FilesView,
@@ -100,6 +100,7 @@ def status_view(session: JobSession, context: JobContext, broker: str, *, is_bri
         unchecked_labels=labels.describe_unchecked(context),
         models=running_models(session, context, running),
         progress=work,
+        controls=round_controls(session, context),
     )
 
 

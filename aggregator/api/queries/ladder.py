@@ -13,7 +13,7 @@ from bitfleet.aggregator.api.views.fleet import Progress
 from bitfleet.aggregator.api.views.models import LadderView, PlaceView, RungView
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.models import evaluation, exports, quantizing, versions
+from bitfleet.aggregator.models import deployed, evaluation, exports, quantizing, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative, DeviceReport
 from bitfleet.aggregator.planner.runs import RunKind
@@ -67,11 +67,13 @@ def ladder_view(
     rows = select(Device).where(members if only is None else Device.id == only).order_by(Device.id).limit(SAMPLE)
     costs = defaultdict[str, list[Alternative]](list)
     places = []
-    for row in session.scalars(rows):
+    sample = session.scalars(rows).all()
+    runs = deployed.precisions(session, sample)
+    for row in sample:
         for need in row.choice.alternatives:
             costs[need.precision].append(need)
-            if need.precision == row.precision:
-                places.append(_place(row, need))
+        if running := row.choice.alternative(runs[row.id]) or row.choice.alternative(row.precision):
+            places.append(_place(row, running))
     counts = Counter(session.scalars(select(Device.precision).where(members)))
     statuses = status.of_rungs(session, job, requests.unlisted_rungs(session, job))
     accuracies = evaluation.of_rungs(session, context)
@@ -130,7 +132,8 @@ def _place(row: Device, need: Alternative) -> PlaceView:
     allowed_mj = for_pictures_j * MJ_PER_J / pictures if for_pictures_j is not None and pictures else None
     return PlaceView(
         device=row.id,
-        precision=row.precision,
+        precision=need.precision,
+        moving_to="" if need.precision == row.precision else row.precision,
         energy_mj=need.energy_mj,
         budget_mj=None if allowed_mj is None else max(0.0, allowed_mj - reading_mj),
         picture_mj=need.energy_mj + reading_mj,

@@ -1,17 +1,13 @@
 """Reads a job's versions, the models that devices run, what the fleet adds, and the classes."""
 
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import accumulate
-from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
 from sqlalchemy import ColumnElement, func, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.api.queries import ALL, Page, Window, page_of, rung_namer_at, view
-from bitfleet.aggregator.api.queries.rounds import pruned_update_bytes
 from bitfleet.aggregator.api.views.models import (
     AccuracyView,
     ClassAccuracyView,
@@ -21,7 +17,6 @@ from bitfleet.aggregator.api.views.models import (
     EvaluationView,
     ExportView,
     GainView,
-    LearningPoint,
     ModelView,
     RunningModel,
 )
@@ -32,9 +27,10 @@ from bitfleet.aggregator.models import classes, deployed, evaluation, exports, f
 from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.models.evaluation import Evaluation, fine_tuned_without
 from bitfleet.aggregator.rounds.kinds import masked_solve
+from bitfleet.aggregator.rounds.rollback import why_not_restorable
 from bitfleet.aggregator.storage import stored_models, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Device, Energy, Export, Model, Update
+from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol.classifier.accuracy import APPLIES_TO, Claim
 from bitfleet.protocol.classifier.gain import Gain, Verdict
@@ -101,9 +97,13 @@ def _model(session: JobSession, context: JobContext, row: Model, evaluated: Eval
     exports = select(Export).where(Export.of_job(session), Export.version == row.version).order_by(Export.precision)
     named = rung_namer_at(session, context.job, row.version)
     files = [view(ExportView, export, name=named(export.precision)) for export in session.scalars(exports)]
+    is_current = row.version in session.once(_current_versions)
+    is_kept = row.released and row.digest in context.fleet.blobs
     return view(
         ModelView,
         row,
+        is_current=is_current,
+        can_restore=is_kept and not is_current and not why_not_restorable(session, row),
         rung=row.lower_rung,
         is_withheld=forgotten.is_withheld(session, row),
         exports=files if row.held_out or not row.backbone else [],
@@ -112,48 +112,19 @@ def _model(session: JobSession, context: JobContext, row: Model, evaluated: Eval
     )
 
 
+def _current_versions(session: JobSession) -> set[int | None]:
+    """From scratch, the newest version may have no files, and devices then keep an earlier one."""
+    if versions.current(session).backbone:
+        return {row.version for row in versions.released(session).values()}
+    return {versions.exported(session)}
+
+
 def newest_version(session: JobSession) -> int:
     return session.scalar(select(func.max(Model.version)).where(Model.of_job(session), Model.released)) or 0
 
 
-def learning_points(session: JobSession) -> list[LearningPoint]:
-    """List evaluated exports by version, with the fleet's total traffic and energy up to each."""
-    sent = _until(session, Update.round, func.sum(Update.payload_bytes), Update.accepted)
-    fp32 = _until(session, Update.round, func.sum(Update.fp32_bytes), Update.accepted)
-    earlier_bytes, earlier_fp32_bytes = pruned_update_bytes(session)
-    spent = _until(session, Energy.round, func.sum(Energy.energy_mj))
-    rows = select(Export, Model.made_at).join(Model, Model.version == Export.version)
-    order = rows.where(Export.accuracy.is_not(None)).order_by(Export.version, Export.precision)
-    return [
-        LearningPoint(
-            version=export.version,
-            made_at=made_at,
-            precision=export.precision,
-            weight_bits=weight_bits(export.precision),
-            accuracy=export.accuracy or 0.0,
-            model_bytes=export.model_bytes,
-            update_bytes=earlier_bytes + _at(sent, export.version),
-            update_fp32_bytes=earlier_fp32_bytes + _at(fp32, export.version),
-            energy_mj=_at(spent, export.version),
-        )
-        for export, made_at in session.execute(order)
-    ]
-
-
 def weight_bits(precision: str) -> int:
     return parse_rung(precision).weight_bits
-
-
-def _until(session: JobSession, by: Any, sum_: Any, *conditions: Any) -> list[tuple[int, Any]]:
-    """Running totals by round."""
-    rows = session.execute(select(by, sum_).where(*conditions).group_by(by).order_by(by)).all()
-    return list(zip([number for number, _ in rows], accumulate(part or 0 for _, part in rows), strict=True))
-
-
-def _at(sums: list[tuple[int, Any]], number: int) -> Any:
-    """The total up to and including a round."""
-    place = bisect_right(sums, number, key=itemgetter(0))
-    return sums[place - 1][1] if place else 0
 
 
 # --- what devices run ---

@@ -1,26 +1,36 @@
 """Reads rounds, their offers and updates, and what each has achieved and cost."""
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
+from itertools import accumulate
+from operator import itemgetter
 from typing import Any, Final
 
 from sqlalchemy import exists, func, select
 
 from bitfleet.aggregator.api.queries import ALL, Page, Window, page_of, rung_namer_at, view
 from bitfleet.aggregator.api.queries.energy import of_round_and_device
+from bitfleet.aggregator.api.queries.models import LISTED, weight_bits
 from bitfleet.aggregator.api.round_results import RoundResult, bits_per_value
+from bitfleet.aggregator.api.views.fleet import RoundControls
+from bitfleet.aggregator.api.views.models import LearningPoint
 from bitfleet.aggregator.api.views.rounds import LeafPart, RoundDetail, RoundView, TaskView, UpdateView
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.planner.accuracy import Basis
-from bitfleet.aggregator.rounds import ACCEPTING, kinds
+from bitfleet.aggregator.planner.waits import Ending
+from bitfleet.aggregator.rounds import ACCEPTING, MOVES, kinds, resting_until
 from bitfleet.aggregator.rounds.kinds.train import Train
 from bitfleet.aggregator.rounds.moves import summary
-from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of, terms_of
+from bitfleet.aggregator.scheduler.ladder import fine_tuning
+from bitfleet.aggregator.scheduler.tasks import mean_loss, newest_round, offer_of, tasks_of, terms_of
 from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
+    FINISHED,
     Energy,
     Export,
     LeafSum,
@@ -29,10 +39,12 @@ from bitfleet.aggregator.storage.tables import (
     PrunedUpdates,
     Round,
     RoundCode,
+    RoundState,
     Task,
     Update,
 )
 from bitfleet.protocol import networks
+from bitfleet.protocol.model.rungs import RungNamer
 from bitfleet.protocol.wire.messages import EnergySource, Purpose
 
 _TRAINING: Final = frozenset({RoundCode.TRAIN, RoundCode.TUNE, RoundCode.VOTE})
@@ -41,15 +53,35 @@ _TRAINING: Final = frozenset({RoundCode.TRAIN, RoundCode.TUNE, RoundCode.VOTE})
 def round_views(session: JobSession, window: Window, *, newest_first: bool, job: Job | None = None) -> Page[RoundView]:
     rows = page_of(session, Round, [], [Round.number], window, newest_first=newest_first)
     totals = _totals(session, {row.number: _leaf_parts(session, row) for row in rows.rows})
-    return rows.map(
-        lambda row: view(
-            RoundView, row, rung=terms_of(row).rung, summary=_named_summary(session, job, row), **totals[row.number]
-        )
+    return rows.map(lambda row: view(RoundView, row, **_described(session, job, row), **totals[row.number]))
+
+
+def _described(session: JobSession, job: Job | None, row: Round) -> dict[str, Any]:
+    return {
+        "rung": terms_of(row).rung,
+        "summary": summary(row, rung_namer_at(session, job, row.number)),
+        "is_carried_over": row.ending == Ending.PAUSED and row.number not in session.once(_waiting_rounds),
+    }
+
+
+def _waiting_rounds(session: JobSession) -> set[int]:
+    """Return the rounds whose work no later one has taken over, or given up."""
+    newest = newest_round(session)
+    rows = [fine_tuning.under_way(session), newest if newest and newest.kind != RoundCode.TUNE else None]
+    return {row.number for row in rows if row}
+
+
+def round_controls(session: JobSession, context: JobContext) -> RoundControls:
+    paused = is_paused(session)
+    newest = newest_round(session)
+    training = fine_tuning.under_way(session)
+    is_held = bool(fine_tuning.held_s(context, fine_tuning.newest_tuning(session)))
+    trains_in_background = training is not None and training.state in FINISHED and not is_held
+    return RoundControls(
+        can_pause=not paused,
+        can_resume=paused or is_held or bool(resting_until(context, newest)),
+        can_abort=trains_in_background or (newest is not None and RoundState.ABORTED in MOVES[newest.state]),
     )
-
-
-def _named_summary(session: JobSession, job: Job | None, row: Round) -> str:
-    return summary(row, rung_namer_at(session, job, row.number))
 
 
 def round_detail(session: JobSession, number: int, job: Job | None = None) -> RoundDetail | None:
@@ -58,18 +90,20 @@ def round_detail(session: JobSession, number: int, job: Job | None = None) -> Ro
         return None
     tasks = session.scalars(select(Task).where(Task.round == number).order_by(Task.device))
     judged = {update.task: update for update in session.scalars(select(Update).where(Update.round == number))}
-    offers = [_task(task, judged.get(task.id)) for task in tasks]
+    task_view = partial(_task, terms_of(row).rungs or [terms_of(row).rung], rung_namer_at(session, job, number))
+    offers = [task_view(task, judged.get(task.id)) for task in tasks]
     stale = (
         select(Task, Update).join(Update, Update.task == Task.id).where(Update.merged == number, Task.round < number)
     )
-    late = [_task(task, update) for task, update in session.execute(stale.order_by(Task.round, Task.device))]
+    late = [task_view(task, update) for task, update in session.execute(stale.order_by(Task.round, Task.device))]
     parts = _leaf_parts(session, row)
     return view(
         RoundDetail,
         row,
         **_totals(session, {number: parts})[number],
-        rung=terms_of(row).rung,
-        summary=_named_summary(session, job, row),
+        **_described(session, job, row),
+        has_base_files=session.scalar(select(Model.version).where(Model.version == row.base_version, *LISTED))
+        is not None,
         offers=offers,
         late=late,
         rates=row.coding.get("reason", ""),
@@ -124,9 +158,13 @@ def _totals(session: JobSession, parts: Mapping[int, Sequence[LeafPart]]) -> dic
     return totals
 
 
-def _task(row: Task, update: Update | None) -> TaskView:
+def _task(rungs: Sequence[str], named: RungNamer, row: Task, update: Update | None) -> TaskView:
+    """An offer names only precisions. Their pixels are those of the round's `rungs`."""
+    precisions = row.precision.split("+")
+    own_rungs = [rung for rung in rungs if rung and rung.partition("@")[0] in precisions]
     judged = ("refusal", "received_at", "payload_bytes", "train_s", "doubt") if update else ()
-    return view(TaskView, row, **{name: getattr(update, name) for name in judged})
+    works_on = " and ".join(map(named, own_rungs or precisions))
+    return view(TaskView, row, works_on=works_on, **{name: getattr(update, name) for name in judged})
 
 
 def is_paused(session: JobSession) -> bool:
@@ -241,3 +279,39 @@ def _accuracy(session: JobSession, context: JobContext, row: Round) -> tuple[str
         if file and file.accuracy is not None:
             return precision, file.accuracy, Basis.TEST.value
     return rung, None, ""
+
+
+def learning_points(session: JobSession) -> list[LearningPoint]:
+    """List evaluated exports by version, with the fleet's total traffic and energy up to each."""
+    sent = _until(session, Update.round, func.sum(Update.payload_bytes), Update.accepted)
+    fp32 = _until(session, Update.round, func.sum(Update.fp32_bytes), Update.accepted)
+    earlier_bytes, earlier_fp32_bytes = pruned_update_bytes(session)
+    spent = _until(session, Energy.round, func.sum(Energy.energy_mj))
+    rows = select(Export, Model.made_at).join(Model, Model.version == Export.version)
+    order = rows.where(Export.accuracy.is_not(None)).order_by(Export.version, Export.precision)
+    return [
+        LearningPoint(
+            version=export.version,
+            made_at=made_at,
+            precision=export.precision,
+            weight_bits=weight_bits(export.precision),
+            accuracy=export.accuracy or 0.0,
+            model_bytes=export.model_bytes,
+            update_bytes=earlier_bytes + _at(sent, export.version),
+            update_fp32_bytes=earlier_fp32_bytes + _at(fp32, export.version),
+            energy_mj=_at(spent, export.version),
+        )
+        for export, made_at in session.execute(order)
+    ]
+
+
+def _until(session: JobSession, by: Any, sum_: Any, *conditions: Any) -> list[tuple[int, Any]]:
+    """Running totals by round."""
+    rows = session.execute(select(by, sum_).where(*conditions).group_by(by).order_by(by)).all()
+    return list(zip([number for number, _ in rows], accumulate(part or 0 for _, part in rows), strict=True))
+
+
+def _at(sums: list[tuple[int, Any]], number: int) -> Any:
+    """The total up to and including a round."""
+    place = bisect_right(sums, number, key=itemgetter(0))
+    return sums[place - 1][1] if place else 0

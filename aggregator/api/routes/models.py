@@ -13,7 +13,8 @@ from bitfleet.aggregator.api.control.fleet_commands import accept_fall, accept_l
 from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.queries.export import ExportPlan, export_plan, newest_file
 from bitfleet.aggregator.api.queries.ladder import ladder_view
-from bitfleet.aggregator.api.queries.models import classes_view, learning_points, model_view, model_views
+from bitfleet.aggregator.api.queries.models import classes_view, model_view, model_views
+from bitfleet.aggregator.api.queries.rounds import learning_points
 from bitfleet.aggregator.api.routes import (
     MISSING,
     PAGED,

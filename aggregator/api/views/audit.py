@@ -26,6 +26,7 @@ ACTIONS: Final = {
     "cancel_rung_request": "cancelled the request for rung",
     "certificate": "received a certificate",
     "change_class": "changed the class",
+    "change_devices": "changed several devices",
     "change_settings": "changed the settings of job",
     "create_token": "created a join token",
     "download": "downloaded a model",

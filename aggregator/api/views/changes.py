@@ -182,6 +182,8 @@ class Effect:
     idle_wh_per_day: float | None = Field(default=None, description="modelled; only if the budget is in watt-hours")
     is_below_idle: bool = Field(default=False, description="whether idle power alone exceeds the budget")
     battery_days: float | None = Field(default=None, description="how long the budget's battery lasts without training")
+    removed: str = Field(default="", description="the setting that it loses", examples=["budget of 80 Wh a day"])
+    is_offline: bool = Field(default=False, description="it learns of the change only when it connects")
 
 
 class ChangeAnswer(BaseModel):

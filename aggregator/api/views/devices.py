@@ -13,7 +13,7 @@ from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.problems import Cause, Exclusion
 from bitfleet.common.number_formats import span
 from bitfleet.common.spelling import spell
-from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
 from bitfleet.protocol.model.rungs import RungNamer
 from bitfleet.protocol.wire.messages import Status
 
@@ -40,6 +40,17 @@ class Receipt(BaseModel):
 class DeviceStatus(BaseModel):
     """The health fields that all device lists share."""
 
+    id: str
+    display_name: str = Field(default="", description="empty if none is set")
+    status: str
+    quarantined: str = Field(default="", description="why it is in quarantine; empty if it is not")
+    lifecycle: str = Field(description="the agent's state in its latest telemetry")
+    is_saving_energy: bool = Field(default=False, description="whether it has paused its training for that")
+    progress: float
+    precision: str = Field(description="the rung or precision that was chosen for it")
+    has_model: bool = Field(default=True, description="false until it has installed its first model")
+    budget: str = Field(default="", description="the budget that applies, such as '88 Wh for 30 days' or 'mains'")
+    not_asked: Exclusion | None = Field(default=None, description="why rounds exclude it; null if they do not")
     offline_since: float = Field(default=0.0, description="0 while it is online, or was never connected")
     sync_s: float = Field(default=0.0, description="how long it disconnects to sleep; 0 if it stays connected")
     back_at: float = Field(
@@ -61,32 +72,25 @@ class DeviceStatus(BaseModel):
 class DeviceView(DeviceStatus):
     """One device in a list."""
 
-    id: str
-    display_name: str = Field(default="", description="empty if none is set")
     group: str = Field(description="empty for none")
     job: str = Field(description="the job that it trains for")
-    status: str
     revoked: bool
+    forgotten: bool = Field(default=False, description="it is revoked, and what it has taught was removed too")
     quarantined: str = Field(description="why it is in quarantine; empty if it is not")
     seen_at: float
     joined_at: float
-    precision: str = Field(description="the rung or precision that was chosen for it")
     reason: str = Field(description="why it got this precision")
     budget_j_per_day: float | None = Field(
         description="set by an operator; null uses the device's own, 0 allows no energy, 1e12 is mains"
     )
-    budget: str = Field(default="", description="the budget that applies, such as '88 Wh for 30 days' or 'mains'")
     above_idle_j_per_day: float | None = Field(default=None, description="what it leaves, if it is in watt-hours")
     stated_j_per_day: float = Field(description="the device's own budget; 0 for mains power")
-    lifecycle: str = Field(description="the agent's state in its latest telemetry")
-    progress: float
     note: str = Field(description="the agent's latest message to operators")
     samples: int
     trains: str = Field(description="everything, nothing, or only the classifier and why")
     sent_bytes: int
     received_bytes: int
     model_version: int
-    not_asked: Exclusion | None = Field(default=None, description="why rounds exclude it; null if they do not")
     leaf: str = Field(default="", description="its leaf aggregator, if a root lists it")
     architecture: str = Field(default="", description="of its job's top rung; empty without a ladder")
 
@@ -94,6 +98,11 @@ class DeviceView(DeviceStatus):
     @property
     def limit_j_per_day(self) -> float | None:
         return self.above_idle_j_per_day or limit_j(self.budget_j_per_day, self.stated_j_per_day)
+
+    @property
+    def operator_budget(self) -> str:
+        """The budget that an operator has set, exactly as it can be typed again. Empty if the device's own applies."""
+        return "" if self.budget_j_per_day is None else self.budget
 
 
 class LogView(BaseModel):
@@ -149,19 +158,17 @@ class DeviceDetail(DeviceView):
     quarantine: Quarantine
     agent: DeviceAgentView
 
+    @property
+    def operator_training_budget(self) -> str:
+        """Like `operator_budget`, for training."""
+        joules = self.training_budget_j_per_day
+        return "" if joules is None else str(Budget(joules=joules))
+
 
 class Live(DeviceStatus):
     """One device's line in the status."""
 
-    id: str
-    display_name: str = ""
-    status: str
-    lifecycle: str
-    is_saving_energy: bool = Field(default=False, description="whether it has paused its training for that")
     task: str
-    progress: float
-    precision: str
-    not_asked: Exclusion | None = Field(default=None, description="why rounds exclude it; null if they do not")
     gain: GainView | None = Field(default=None, description="as for one device; only for the first 200 devices")
     not_fine_tuning: str = Field(default="", description="as for one device")
 

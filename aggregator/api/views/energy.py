@@ -101,6 +101,7 @@ class DayView(BaseModel):
     used_s: float = Field(description="how much time the used figures cover")
     basis: str = Field(description="for people: where the figures are from")
     rungs: list[RungDayView] = Field(description="from the most costly")
+    in_wh: bool = Field(default=False, description="its budget is in watt-hours, so people read the day in those")
 
 
 # --- accounts ---
@@ -122,9 +123,10 @@ class AccountView(BaseModel):
     pictures: int = Field(description="how many it classified")
     budget: str = Field(examples=["mains", "40 J a day", "88 Wh for 30 days"])
     budget_used: float | None = Field(
-        description="a rate over the last 24 hours, or since the budget was set; 1 is exactly the budget; idle power"
-        " counts only against watt-hours; null for mains, for 0, and while it is unknown"
+        description="a rate over `used_period`; 1 is exactly the budget; idle power counts only against watt-hours;"
+        " null for mains, for 0, and while it is unknown"
     )
+    used_period: str = Field(default="", description="for people; at most 24 hours", examples=["the last 55 s"])
     charge_percent: int | None = Field(description="null without a gauge")
     is_charging: bool
     battery_days: float | None = Field(

@@ -119,6 +119,14 @@ class LeafView(BaseModel):
     problems: int
 
 
+class RoundControls(BaseModel):
+    """Which commands on a job's rounds would have an effect now."""
+
+    can_pause: bool
+    can_resume: bool = Field(description="rounds are paused, or wait after an aborted or failed one")
+    can_abort: bool
+
+
 class StatusView(BaseModel):
     """The current state of a job."""
 
@@ -158,6 +166,7 @@ class StatusView(BaseModel):
     models: list[RunningModel] = Field(default=[], description="one for each rung in use; empty without a ladder")
     progress: Progress | None = Field(default=None, description="of the present work; null without a ladder")
     unchecked_labels: str = Field(default="", description="which labels cannot be compared with others; may be empty")
+    controls: RoundControls | None = None
 
 
 class FilesView(BaseModel):

@@ -107,6 +107,8 @@ class ModelView(BaseModel):
         default=None, description="null if not measured, or trained from scratch"
     )
     is_withheld: bool = Field(default=False, description="a forgotten device taught it, so you cannot download it")
+    is_current: bool = Field(default=False, description="it is the newest of its rung, which devices are offered")
+    can_restore: bool = Field(default=False, description="it is an earlier version to which you can roll back")
 
 
 class LearningPoint(BaseModel):
@@ -191,7 +193,8 @@ class PlaceView(BaseModel):
     """A device on its rung."""
 
     device: str
-    precision: str
+    precision: str = Field(description="the rung that it runs; its chosen one until it has a model")
+    moving_to: str = Field(default="", description="its chosen rung, as long as it still runs another")
     energy_mj: float = Field(description="of one inference")
     budget_mj: float | None = Field(description="what its budget allows for one inference; null on mains power")
     picture_mj: float = Field(default=0.0, description="of a whole picture, with reading it")

@@ -59,6 +59,7 @@ class TaskView(BaseModel):
     round: int
     state: str
     precision: str
+    works_on: str = Field(default="", description="for people: the rungs with their pixels, or else `precision`")
     recipe: str
     note: str
     refusal: str = Field(default="", description="stable code of a rejected update")
@@ -82,6 +83,7 @@ class RoundView(BaseModel):
     kind: str = Field(default="", description="train, calibrate, vote, solve, score, tune, make or restore")
     rung: str = Field(default="", description="the rung that it worked on; empty without a ladder")
     ending: str = Field(default="", description="why it made no version, such as failed or paused; empty otherwise")
+    is_carried_over: bool = Field(default=False, description="it was paused, and its work no longer waits")
     tasks: dict[str, int] = Field(description="how many offers are in each state")
     update_bytes: int
     update_fp32_bytes: int
@@ -107,6 +109,7 @@ class RoundDetail(RoundView):
     late: list[TaskView] = Field(description="offers of earlier rounds whose updates went into this one's model")
     leaves: list[LeafPart] = Field(default=[], description="of a root: the part of each leaf aggregator")
     rates: str = Field(description="the reason for its compression, if that is chosen per round")
+    has_base_files: bool = Field(default=False, description="whether `base_version` is a released model with files")
 
 
 class UpdateView(BaseModel):

@@ -51,6 +51,7 @@ from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.day import Day
 from bitfleet.protocol.costs.limits import ENERGY, LATENCY
 from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.stored import from_stored
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +188,8 @@ def _assignment(decision: Decision, member: Member, device: DeviceState) -> Assi
     if choice.code in {Code.BEST, Code.BETTER_EXCEEDS, Code.NOTHING_FITS} and budgets.is_below_idle(device):
         choice |= DeviceChoice(why={"code": Code.BELOW_IDLE.value})
         reason = describe(Reason(Code.BELOW_IDLE))
+    elif choice.code and budgets.budget_of(device).includes_idle:
+        reason = describe(from_stored(Reason, choice.why, code=Code(choice.code)), option.named, in_wh=True)
     choice = advice.with_overhead(device, precision, _with_outgrown(device, precision, choice))
     day = option.day
     if 0 < choice.most_per_day < day.pictures:

@@ -10,7 +10,8 @@ from enum import Enum, StrEnum
 from math import ceil, floor, log10
 from typing import Final
 
-from bitfleet.common.number_formats import figure, span
+from bitfleet.common.number_formats import figure
+from bitfleet.protocol.costs.budget import J_PER_WH
 from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.day import Day
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
@@ -122,6 +123,7 @@ _UNITS: Final[Mapping[str, tuple[str, str, float]]] = {
     FLEET_ENERGY: ("the fleet's limit", "J a day", 1.0),
     FLEET_UPLINK: ("the fleet's limit", "bytes a round", 1.0),
 }
+_IN_WATT_HOURS: Final = ("its budget", "Wh a day", J_PER_WH)
 _EXCESS: Final[Mapping[str, str]] = {
     ENERGY: "over the budget",
     LATENCY: "too slow",
@@ -164,14 +166,16 @@ READING_DOMINATES: Final = (
 )
 
 
-def describe(reason: Reason, named: RungNamer = str) -> str:
-    """Return the clause that follows a device's name and precision."""
+def describe(reason: Reason, named: RungNamer = str, *, in_wh: bool = False) -> str:
+    """Return the clause that follows a device's name and precision. `in_wh` if that is the unit of its budget."""
     if not reason.limits and reason.code in _WITHOUT_FIGURES:
         return _WITHOUT_FIGURES[reason.code]
     if reason.code is Code.NOTHING_FITS and len(reason.limits) > 1:
         return f"no model meets its limits for {' and '.join(reason.limits)} together, and this one comes closest"
-    name, unit, scale = _UNITS[reason.limits[0] if reason.limits else ENERGY]
+    limit = reason.limits[0] if reason.limits else ENERGY
+    name, unit, scale = _IN_WATT_HOURS if in_wh and limit == ENERGY else _UNITS[limit]
     needed, allowed = apart(reason.needed / scale, reason.allowed / scale)
+    needed += f" {unit.split()[0]}"
     sentence = _WITH_CHEAPER_RUNG if reason.code is Code.NOTHING_FITS and reason.rung else _SENTENCES[reason.code]
     return sentence.format(
         rung=reason.rung and named(reason.rung),
@@ -205,21 +209,29 @@ def ignored_fixed_rung(rung: str) -> str:
 
 
 def rung_state(
-    exceeds: Sequence[str], *, runs: bool, is_next: bool, is_awaited: bool, is_fixed: bool, is_withheld: bool
+    exceeds: Sequence[str],
+    *,
+    runs: bool,
+    is_next: bool,
+    is_awaited: bool,
+    is_fixed: bool,
+    is_withheld: bool,
+    is_offline: bool,
 ) -> str:
     """Say in a few words how a rung stands for a device."""
-    applies = {"fixed": is_fixed, "runs": runs, "being installed": is_next, "being prepared": is_awaited}
+    next_state = "waits until it connects" if is_offline else "being installed"
+    applies = {"fixed": is_fixed, "runs": runs, next_state: is_next, "being prepared": is_awaited}
     states = [state for state, is_so in applies.items() if is_so] + [_EXCESS[limit] for limit in exceeds]
     return ", ".join(states) or ("not offered" if is_withheld else "fits")
 
 
-def basis(planned: Day, used: Day | None, used_s: float) -> str:
-    """Say where the figures of a day are from."""
+def basis(planned: Day, used: Day | None, period: str) -> str:
+    """Say where the figures of a day are from. `period` is the time that the used ones cover."""
     source = "measured for the network" if planned.network.source is Source.MEASURED else "modelled"
     plan = f"Energy is {source}, for {planned.pictures:,.0f} pictures a day; ~ marks a prediction."
     if used is None:
         return f"{plan} Its use is not known yet."
-    return f"{plan} Use is from the last {span(used_s)}, at {used.pictures:,.0f} pictures a day."
+    return f"{plan} Use is a rate from {period}, at {used.pictures:,.0f} pictures a day."
 
 
 def at_least(joules: float) -> str:

@@ -60,13 +60,18 @@ def may_help(job: Job, row: Device) -> bool:
     """Whether `advise` may name a device."""
     if not (job.strategy.pretrained_network and row.choice.alternative(row.precision)):
         return False
-    return bool(advice.unmet_limits(row)) or _lacks_memory(job, row, job.architecture, row.precision)
+    return _fits_no_rung(row) or _lacks_memory(job, row, job.architecture, row.precision)
+
+
+def _fits_no_rung(row: Device) -> bool:
+    """A fixed rung says nothing about the others."""
+    return bool(advice.unmet_limits(row)) and not row.fixed_rung
 
 
 def _fits(job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterator[str]:
     by_rung = defaultdict[str, dict[str, float]](dict)
     for row in rows:
-        if advice.unmet_limits(row) and (fit := _highest_fit(job, other, row)):
+        if _fits_no_rung(row) and (fit := _highest_fit(job, other, row)):
             by_rung[fit.rung][row.id] = fit.j_per_day
     for rung, j_per_day in by_rung.items():
         energy = f"{figure(max(j_per_day.values()))} J/day for the network"

@@ -25,7 +25,7 @@ from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage import history, stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.history import RoundTotals
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
+from bitfleet.aggregator.storage.tables import FINISHED, LeafSum, Model, Pause, Round, RoundCode, RoundState
 from bitfleet.protocol.classifier.gain import Change, judge_change
 
 MOST: Final = 10
@@ -73,7 +73,15 @@ def recent(session: JobSession, context: JobContext) -> list[TrainingView]:
     for view in views:
         figures = (result.accuracy_after for result in view.results)
         view.is_unproven = any(figure and figure.basis is Basis.SIMILAR for figure in figures)
+        view.is_paused = view.state is TrainingState.RUNNING and _is_held(session, context, rows[0])
     return views
+
+
+def _is_held(session: JobSession, context: JobContext, newest: Round) -> bool:
+    """Whether an operator holds fine-tuning back, and devices have finished what they had begun."""
+    if newest.state not in FINISHED or not (session.get(Pause, ()) or fine_tuning.held_s(context, newest)):
+        return False
+    return not fine_tuning.fleet_progress(session, context, newest).working
 
 
 def _active_candidates(session: JobSession, context: JobContext) -> list[Model]:

@@ -17,8 +17,7 @@ from bitfleet.aggregator.api.queries import ALL
 from bitfleet.aggregator.api.queries.devices import air_bytes, device_detail
 from bitfleet.aggregator.api.queries.energy import energy_view, history_view
 from bitfleet.aggregator.api.queries.fleet import problems_view, status_view, summary_view
-from bitfleet.aggregator.api.queries.models import learning_points
-from bitfleet.aggregator.api.queries.rounds import round_views, update_views
+from bitfleet.aggregator.api.queries.rounds import learning_points, round_views, update_views
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
