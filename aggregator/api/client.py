@@ -7,8 +7,8 @@ from copy import copy
 from hashlib import sha256
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final
-from urllib.parse import urljoin, urlsplit
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import urlencode, urljoin, urlsplit
 
 import urllib3
 from urllib3.exceptions import ProtocolError, ReadTimeoutError
@@ -16,11 +16,14 @@ from urllib3.exceptions import ProtocolError, ReadTimeoutError
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.state_dir import running
-from bitfleet.aggregator.transport.certificates import AUTHORITY, CERTIFICATES
 from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import NotText, text_of
 from bitfleet.protocol.wire.membership import is_join_token, may_be_plain_join_token
 
+if TYPE_CHECKING:
+    from pydantic import BaseModel  # `bitfleet flash` runs without pydantic
+
+V = TypeVar("V", bound="BaseModel")
 API: Final = "/api/v1"
 """The prefix of the HTTP API's routes; defined here, since commands do not load the server."""
 SIGN_IN_CODES: Final = "/sign-in-codes"
@@ -71,6 +74,13 @@ class Client:
     def get(self, path: str) -> Any:
         return self._call("GET", path, None)
 
+    def read(self, model: type[V], path: str) -> V:
+        return parse(model, self.get(path))
+
+    def read_all(self, model: type[V], path: str) -> list[V]:
+        """Fetch all pages of a list."""
+        return [parse(model, row) for row in self.rows(path)]
+
     def every(self, path: str, rows: str = "") -> Any:
         """Fetch all pages of a list. If the response is an object, `rows` is the key of the list in it."""
         whole: Any = None
@@ -102,6 +112,9 @@ class Client:
 
     def delete(self, path: str) -> None:
         self._call("DELETE", path, None)
+
+    def join_token(self, *, uses: int = 1, ttl_s: float = 3600.0, group: str = "", note: str = "") -> str:
+        return str(self.post("/tokens", {"uses": uses, "ttl_s": ttl_s, "group": group, "note": note})["token"])
 
     def sign_in_link(self, url: str = "") -> str:
         """Return a link that signs this client's user in to the web page, once. `url` is another address of it."""
@@ -147,6 +160,20 @@ class Client:
         if answer.status >= 400:
             raise ClientError(_error_detail(answer))
         return answer
+
+
+def parse(model: type[V], answer: object) -> V:
+    """Turn an answer's JSON into its model. Raises ClientError if it does not fit."""
+    try:
+        return model.model_validate(answer)
+    except ValueError as error:
+        advice = "use the aggregator's version of bitfleet, or --json"
+        raise ClientError(f"the aggregator's answer is not the expected {model.__name__}: {advice}") from error
+
+
+def query(path: str, **parameters: object) -> str:
+    """Append the parameters that are not None to a path of the API."""
+    return f"{path}?{urlencode({name: value for name, value in parameters.items() if value is not None})}"
 
 
 def following(path: str, link: str) -> str:
@@ -249,7 +276,7 @@ def _is_here(host: str) -> bool:
 def _authority(state: Path, environment: Mapping[str, str]) -> Path | None:
     if environment.get("BITFLEET_CA"):
         return Path(environment["BITFLEET_CA"])
-    path = state / CERTIFICATES / AUTHORITY
+    path = state / state_dir.CERTIFICATES / state_dir.AUTHORITY
     return path if path.exists() else None
 
 

@@ -7,14 +7,19 @@ from urllib.parse import quote, urlencode
 
 import typer
 
-from bitfleet.aggregator.api.client import ClientError
-from bitfleet.aggregator.api.views import Columns, Json, ago
-from bitfleet.aggregator.commands.console import JsonOption, Server, show
+from bitfleet.aggregator.api.client import ClientError, parse
+from bitfleet.aggregator.api.views import outcomes
+from bitfleet.aggregator.api.views.members import (
+    AgentAnswer,
+    AgentView,
+    DeviceAgentView,
+    agent_table,
+    device_agent_table,
+)
+from bitfleet.aggregator.commands.console import JsonOption, Server, report, show_list
 from bitfleet.aggregator.commands.option_groups import with_groups
 from bitfleet.aggregator.members.rollout_plan import SHARES, SOAK_S, TOLERANCE
-from bitfleet.common.number_formats import size
 from bitfleet.common.spelling import spell
-from bitfleet.common.terminal import say
 from bitfleet.common.text_files import text_of
 
 SIGNATURE: Final = ".sig"
@@ -52,7 +57,7 @@ def add(
         "soak_s": soak,
     }
     answer = server.upload(f"/agents?{urlencode(plan, doseq=True)}", bundle.read_bytes())
-    say(f"agent {answer['version']} for {answer['build']} is offered to the first devices")
+    report(outcomes.agent_added(parse(AgentAnswer, answer)))
 
 
 def _fraction(percent: str) -> float:
@@ -64,41 +69,25 @@ def _fraction(percent: str) -> float:
 
 def versions(server: Server, as_json: JsonOption = False) -> None:
     """List agent versions and the progress of each rollout."""
-    show(server.get("/agents"), VERSIONS, as_json=as_json)
+    show_list(server.get("/agents"), AgentView, agent_table, as_json=as_json)
 
 
 def devices(server: Server, as_json: JsonOption = False) -> None:
     """List the agent version of each device, and why it is not newer."""
-    show(server.every("/agents/devices"), DEVICES, as_json=as_json)
+    show_list(server.every("/agents/devices"), DeviceAgentView, device_agent_table, as_json=as_json)
 
 
 def stop(version: VersionArgument, server: Server) -> None:
     """Stop the rollout of a version; devices that run it keep it."""
     server.post(f"/agents/{quote(version, '')}/stop")
-    say(f"stopped the rollout of agent {version}")
+    report(outcomes.agent_stopped(version))
 
 
 def resume(version: VersionArgument, server: Server) -> None:
     """Resume a stopped rollout, and retry the devices that failed."""
     server.post(f"/agents/{quote(version, '')}/resume")
-    say(f"resumed the rollout of agent {version}")
+    report(outcomes.agent_resumed(version))
 
-
-def _rollout(row: Json) -> str:
-    if not row["newest"]:
-        return "replaced by a newer one"
-    return row["stopped"] or f"offered to {row['share']:.0%} of the devices"
-
-
-VERSIONS: Final[Columns] = {
-    "version": "version",
-    "for": "build",
-    "size": lambda row: size(row["bundle_bytes"]),
-    "added": lambda row: ago(row["added_at"]),
-    "commit": lambda row: row["commit"][:12],
-    "rollout": _rollout,
-}
-DEVICES: Final = {"device": "device", "version": "version", "build": "build", "state": "standing", "reason": "reason"}
 
 agents = typer.Typer(no_args_is_help=True, help="Roll out new versions of the agent in stages.")
 for command in (add, versions, devices, stop, resume):

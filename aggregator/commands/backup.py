@@ -10,10 +10,11 @@ from typing import Annotated
 
 import typer
 from rich.console import Group, RenderableType
-from rich.text import Text
 
-from bitfleet.aggregator.api.views import Json
-from bitfleet.aggregator.commands.console import JsonOption, Server, StateOption, show
+from bitfleet.aggregator.api.client import parse
+from bitfleet.aggregator.api.views import outcomes
+from bitfleet.aggregator.api.views.fleet import FilesView, StorageView
+from bitfleet.aggregator.commands.console import JsonOption, Server, StateOption, print_json, report, show
 from bitfleet.aggregator.storage.state_dir import default_state_dir
 from bitfleet.common.number_formats import plural, size
 from bitfleet.common.progress import Progress, ProgressLog
@@ -127,23 +128,20 @@ def storage(
 
     [bold]bitfleet service storage --prune --dry-run[/bold]
     """
-    if prune or dry_run:
-        gone = server.get("/storage")["old"] if dry_run else server.post("/storage/prune")
-        show(gone, partial(_removed, dry_run=dry_run), as_json=as_json)
+    if not (prune or dry_run):
+        show(server.get("/storage"), StorageView, _storage_table, as_json=as_json)
+        return
+    old = server.read(StorageView, "/storage").old if dry_run else parse(FilesView, server.post("/storage/prune"))
+    if as_json:
+        print_json(dict(old))
     else:
-        show(server.get("/storage"), _storage_table, as_json=as_json)
+        report(outcomes.pruned(old, dry_run=dry_run))
 
 
-def _storage_table(answer: Json) -> RenderableType:
+def _storage_table(answer: StorageView) -> RenderableType:
     table = Table("what", "files", "size")
-    for kind, share in (*answer["kept"].items(), ("old", answer["old"])):
-        table.add_row(kind, str(share["files"]), size(share["bytes"]))
-    table.add_row("database", "", size(answer["database_bytes"]))
-    limits = f"keep_rounds = {answer['keep_rounds']}, keep_mb = {answer['keep_mb']}"
-    return Group(table, shown(f"{size(answer['free_bytes'])} free; {limits}"))
-
-
-def _removed(answer: Json, *, dry_run: bool) -> Text:
-    return shown(
-        f"{'would remove' if dry_run else 'removed'} {plural(answer['files'], 'file')}, {size(answer['bytes'])}"
-    )
+    for kind, share in (*answer.kept.items(), ("old", answer.old)):
+        table.add_row(kind, str(share.files), size(share.bytes))
+    table.add_row("database", "", size(answer.database_bytes))
+    limits = f"keep_rounds = {answer.keep_rounds}, keep_mb = {answer.keep_mb}"
+    return Group(table, shown(f"{size(answer.free_bytes)} free; {limits}"))

@@ -7,16 +7,8 @@ from typing import Annotated
 import typer
 
 from bitfleet.aggregator.commands.console import StateOption
-from bitfleet.aggregator.transport.certificates import (
-    AUTHORITY,
-    CERTIFICATES,
-    REVOKED,
-    SERVER,
-    Authority,
-    backdated,
-    check_names,
-    private_key,
-)
+from bitfleet.aggregator.storage.state_dir import AUTHORITY, CERTIFICATES
+from bitfleet.aggregator.transport.certificates import REVOKED, SERVER, Authority, backdated, check_names, private_key
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.transport.mqtt.configurations import KINDS
 from bitfleet.common.files.outputs import make_output_folder, write_outputs

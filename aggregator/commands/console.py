@@ -1,26 +1,36 @@
-"""Shared by the aggregator's commands: options, the client, output, and changing several devices."""
+"""Shared by the aggregator's commands: options, the client, and output."""
 
 import json
 import os
 import re
 import sys
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 from unicodedata import normalize
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
 import typer
-from rich.console import RenderableType
+from rich.console import Group, RenderableType
 
-from bitfleet.aggregator.api.client import Client, ClientError, find
-from bitfleet.aggregator.api.views import Columns, Json, cell_of, some_of
-from bitfleet.aggregator.api.views.models import rung_namer
+from bitfleet.aggregator.api.client import Client, ClientError, find, parse, query
+from bitfleet.aggregator.api.views import Table, View
+from bitfleet.aggregator.api.views.devices import DeviceView
+from bitfleet.aggregator.api.views.members import DEVICE
+from bitfleet.aggregator.api.views.models import LadderView
 from bitfleet.aggregator.storage.state_dir import likely_state_dir
-from bitfleet.common.number_formats import plural
-from bitfleet.common.terminal import Table, console, say
+from bitfleet.common import terminal
+from bitfleet.common.terminal import console, say, shown
+from bitfleet.protocol.model.rungs import RungNamer
 
+if TYPE_CHECKING:
+    from bitfleet.aggregator.api.views.outcomes import Outcome
+
+V = TypeVar("V", bound=View)
+Row = TypeVar("Row")
+Drawing = RenderableType | Table[Any]
+MAIN: Final = "main"
+"""The job that every fleet has."""
 JobOption = Annotated[str, typer.Option(metavar="NAME", help="The job, if the fleet has several.")]
 StateOption = Annotated[
     Path,
@@ -37,7 +47,6 @@ VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="Show all d
 UrlOption = Annotated[str | None, typer.Option("--url", help="URL of an aggregator on another machine.")]
 DeviceArgument = Annotated[str, typer.Argument(help="Id of the device, or its name.")]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
-DevicesArgument = Annotated[list[str] | None, typer.Argument(help="Ids or names of devices.", show_default=False)]
 
 
 def client(state: StateOption, url: UrlOption = None) -> Client:
@@ -60,21 +69,16 @@ def id_of(server: Client, device: str) -> str:
         ClientError: no device has that name and it is not a valid id. Unlisted ids may belong to revoked devices.
     """
     wanted = normalize("NFC", device.strip())
-    found = server.every(query("/devices", name=wanted))
-    ids = [row["id"] for row in found if wanted in {row["id"], row.get("display_name")}]
-    if not ids and re.fullmatch(r"[a-z0-9-]{1,64}", wanted) is None:
+    matching = server.read_all(DeviceView, query("/devices", name=wanted))
+    ids = [row.id for row in matching if wanted in {row.id, row.display_name}]
+    if not ids and re.fullmatch(DEVICE, wanted) is None:
         raise ClientError(f"device {device!r} is not known")
     return ids[0] if ids else wanted
 
 
-def query(path: str, **parameters: object) -> str:
-    """Append the parameters that are not None to a path of the API."""
-    return f"{path}?{urlencode({name: value for name, value in parameters.items() if value is not None})}"
-
-
-def fleet_rung_namer(server: Client, job: str) -> Callable[[str], str]:
-    """Return a function that adds the pixels to the job's rungs in a text."""
-    return rung_namer(server.get(query("/ladder", job=job)).get("architecture"))
+def fleet_rung_namer(server: Client, job: str) -> RungNamer:
+    """Return a function that adds the pixels to the job's rungs."""
+    return server.read(LadderView, query("/ladder", job=job)).named
 
 
 def device_path(server: Client, device: str) -> str:
@@ -97,13 +101,6 @@ def _has_user() -> bool:
         return True
 
 
-def table_of(rows: Iterable[Json], columns: Columns) -> Table:
-    table = Table(*columns)
-    for row in rows:
-        table.add_row(*(str(cell_of(row, column)) for column in columns.values()))
-    return table
-
-
 def bar(value: float, largest: float, limit: float | None = None, width: int = 12) -> str:
     """Draw a value as a bar, with a vertical line at its limit, or at the end if the limit is beyond the scale."""
     cells = ["█" if place < max(1, round(width * value / largest)) else "·" for place in range(width)]
@@ -112,66 +109,43 @@ def bar(value: float, largest: float, limit: float | None = None, width: int = 1
     return "".join(cells)
 
 
-def show(answer: Any, table: Columns | Callable[[Any], RenderableType], *, as_json: bool) -> None:
-    """Print a response as a table or as JSON."""
+def drawn(table: Table[Row]) -> RenderableType:
+    grid = terminal.Table(*(column.title for column in table.columns))
+    for row in table.rows:
+        grid.add_row(*(str(column.cell(row)) for column in table.columns))
+    return Group(grid, *map(shown, table.notes))
+
+
+def display(content: Drawing) -> None:
+    console().print(drawn(content) if isinstance(content, Table) else content)
+
+
+def print_json(answer: object) -> None:
+    print(json.dumps(answer, indent=2))
+
+
+def show(answer: object, model: type[V], draw: Callable[[V], Drawing], *, as_json: bool) -> None:
+    """Print an answer's JSON as it came, or draw it as its model."""
     if as_json:
-        print(json.dumps(answer, indent=2))
+        print_json(answer)
     else:
-        console().print(table(answer) if callable(table) else table_of(answer, table))
+        display(draw(parse(model, answer)))
 
 
-@dataclass(frozen=True, kw_only=True)
-class Bulk:
-    """The options of commands that change several devices."""
-
-    groups: Annotated[
-        list[str] | None, typer.Option("--group", help="All devices of this group; may be given several times.")
-    ] = None
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the effect and change nothing.")] = False
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Change several devices without asking.")] = False
-    server: Server
-
-    def split(self, arguments: list[str] | None) -> tuple[list[str], str | None]:
-        """Split the arguments into devices and a trailing value, which is optional for a single device."""
-        if not arguments or (len(arguments) == 1 and not self.groups):
-            return arguments or [], None
-        return arguments[:-1], arguments[-1]
-
-    def change(self, devices: list[str] | None, change: Json, one: str, several: str) -> None:
-        self.send(devices, "/bulk/change", {"change": change}, one, several)
-
-    def send(self, devices: list[str] | None, path: str, body: Json, one: str, several: str) -> None:
-        """Make a change; `one` and `several` say what happened, after the names of the devices."""
-        if not (devices or self.groups):
-            raise typer.BadParameter("name at least one device, or give --group")
-        body = body | {"devices": devices or [], "groups": self.groups or []}
-        is_single = len(body["devices"]) == 1 and not self.groups
-        asks = self.dry_run or (sys.stdin.isatty() and not (self.yes or is_single))
-        preview = self._confirmed(path, body) if asks else None
-        answer = self.server.post(path, body)
-        ids = [effect["device"] for effect in answer["effects"]]
-        say(f"{some_of(body['devices'] if is_single else ids)} {one if len(ids) == 1 else several}")
-        shows_effect = body.get("change", {}).get("action") in {"set_budget", "set_rung"}
-        if is_single and not shows_effect and all(effect["before"] == effect["after"] for effect in answer["effects"]):
-            answer["summary"] = []
-        if answer != preview:
-            _show_effect(answer)
-
-    def _confirmed(self, path: str, body: Json) -> Json:
-        """Show and return the preview; exit unless the user wants the change."""
-        preview: Json = self.server.post(path, body | {"dry_run": True})
-        ids = [effect["device"] for effect in preview["effects"]]
-        say(f"{plural(len(ids), 'device')}: {some_of(ids, 20)}")
-        _show_effect(preview)
-        if self.dry_run:
-            say("Dry run: nothing was changed.")
-            raise typer.Exit
-        typer.confirm("Continue?", abort=True)
-        return preview
+def show_list(rows: list[Any], model: type[V], draw: Callable[[list[V]], Drawing], *, as_json: bool) -> None:
+    if as_json:
+        print_json(rows)
+    else:
+        display(draw([parse(model, row) for row in rows]))
 
 
-def _show_effect(answer: Json) -> None:
-    for line in answer["summary"]:
+def report(outcome: "Outcome") -> None:
+    """Say what a command has done."""
+    for line in outcome.lines:
         say(line)
-    for line in answer["warnings"]:
-        say(line, label="warning", style="yellow")
+    warn(outcome.warnings)
+
+
+def warn(warnings: Iterable[str], *, stderr: bool = False) -> None:
+    for warning in warnings:
+        say(warning, label="warning", style="yellow", stderr=stderr)

@@ -1,46 +1,73 @@
-"""Commands that list and explain devices, fix their rungs, and rename, group, quarantine and remove them."""
+"""Commands that list devices, explain their rungs, and show their energy and their logs."""
 
-import json
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import tzinfo
 from enum import StrEnum
 from functools import partial
-from typing import Annotated
-from urllib.parse import quote
+from typing import Annotated, Final
 
 import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from bitfleet.aggregator.api.views import Columns, Json, ago, some_of
-from bitfleet.aggregator.api.views.devices import not_asked, not_fine_tuning, presence, running
-from bitfleet.aggregator.api.views.explanation import accuracy_basis, expected_accuracies, short_accuracies
-from bitfleet.aggregator.api.views.models import model_accuracy, model_title, not_offered, rung_heading, rung_namer
+from bitfleet.aggregator.api.client import Client, parse, query
+from bitfleet.aggregator.api.time_zones import local_zone
+from bitfleet.aggregator.api.views import Column, ago
+from bitfleet.aggregator.api.views.devices import (
+    DeviceDetail,
+    DeviceView,
+    LogView,
+    device_table,
+    not_asked,
+    not_fine_tuning,
+)
+from bitfleet.aggregator.api.views.energy import (
+    PURPOSES,
+    AccountView,
+    EnergyEntry,
+    EnergyTotal,
+    EnergyView,
+    HistoryView,
+    Step,
+    account_table,
+    day_table,
+    energy_sum,
+    history_start,
+    history_table,
+)
+from bitfleet.aggregator.api.views.explanation import alternative_table, day_totals_j, decision, rung_table
+from bitfleet.aggregator.api.views.fleet import ProblemsView
+from bitfleet.aggregator.api.views.models import gain_text, model_accuracy, model_title
 from bitfleet.aggregator.commands.console import (
-    Bulk,
     DeviceArgument,
-    DevicesArgument,
     JsonOption,
     Server,
     VerboseOption,
-    YesOption,
-    confirm_irreversible,
+    bar,
     device_path,
+    display,
+    drawn,
     id_of,
-    query,
+    print_json,
     show,
-    table_of,
+    show_list,
 )
-from bitfleet.aggregator.commands.day_tables import day_table, detailed_table, rung_table
 from bitfleet.aggregator.commands.fleet import first_device
-from bitfleet.aggregator.commands.gains import gain_lines
-from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo
-from bitfleet.aggregator.planner.rungs.advice import describe_savings
-from bitfleet.aggregator.planner.rungs.measurements import described
-from bitfleet.common.number_formats import plural, size
+from bitfleet.aggregator.planner.records import DeviceChoice
+from bitfleet.aggregator.problems import Kind
+from bitfleet.common import terminal
+from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import console, say, shown
-from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.model.rungs import parse_typed
-from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
+
+LENGTHS_S: Final = {"h": 3600.0, "d": 86400.0, "w": 7 * 86400.0}
+LARGEST_PAGE: Final = 1000
+MOST_CAUSES: Final = 5
 
 
 class DeviceState(StrEnum):
@@ -70,153 +97,20 @@ def devices(
     matching = partial(query, "/devices", name=name, status=status, group=group, job=job)
     found = server.every(matching(precision=precision))
     if found or as_json:
-        show(found, device_table, as_json=as_json)
-    elif precision and (sized := _with_sizes(precision, server.every(matching()))):
+        show_list(found, DeviceView, device_table, as_json=as_json)
+    elif precision and (sized := _with_sizes(precision, server.read_all(DeviceView, matching()))):
         say(f"No matching device. Did you mean {' or '.join(sized)}?")
     elif name or status or precision or group or job:
         say("No matching device.")
     else:
-        waiting = [each for each in server.get("/problems")["problems"] if each["kind"] == "approval"]
-        lines = [shown(f"{each['summary']}: {each['command']}") for each in waiting]
-        console().print(Group(*lines) if waiting else device_table([], server.url))
+        waiting = [each for each in server.read(ProblemsView, "/problems").problems if each.kind is Kind.APPROVAL]
+        lines = [shown(f"{each.summary}: {each.command}") for each in waiting]
+        display(Group(*(lines or first_device(server.url))))
 
 
-def _with_sizes(precision: str, rows: list[Json]) -> list[str]:
+def _with_sizes(precision: str, rows: list[DeviceView]) -> list[str]:
     """List the devices' rungs that have this precision at a smaller input size."""
-    return sorted({row["precision"] for row in rows if row["precision"].startswith(f"{precision}@")})
-
-
-def device_table(answer: list[Json], url: str = "") -> RenderableType:
-    """Tabulate the devices. If there are none, explain how to join at `url`."""
-    if not answer:
-        return Group(*first_device(url))
-    columns: Columns = {
-        "device": "id",
-        "name": "display_name",
-        "status": _standing,
-        rung_heading(answer[0].get("architecture")): lambda row: running(row, rung_namer(row.get("architecture"))),
-        "model": _version,
-        "pictures": "samples",
-        "budget J/day": _budget,
-        "group": "group",
-        "last update": lambda row: ago(row.get("last_update_at", 0.0)),
-        "sent": lambda row: size(row["sent_bytes"]),
-        "received": lambda row: size(row["received_bytes"]),
-    }
-    troubled = [device for device in answer if device["note"].startswith(NEEDS_OPERATOR) and not device["revoked"]]
-    return Group(table_of(answer, columns), *(shown(f"{device['id']} {device['note']}") for device in troubled))
-
-
-def _version(device: Json) -> str:
-    behind = f", {device['versions_behind']} behind" if device.get("versions_behind") else ""
-    return f"{device['model_version']}{behind}"
-
-
-def _limit_j(device: Json) -> float | None:
-    """Return the budget that applies, or None on mains power. An operator's 0 means zero; a device's 0 unlimited."""
-    if above_idle_j := device.get("above_idle_j_per_day"):
-        return float(above_idle_j)
-    budget = device["budget_j_per_day"]
-    if budget is None:
-        budget = device["stated_j_per_day"] or MAINS_J_PER_DAY
-    return None if budget >= MAINS_J_PER_DAY else float(budget)
-
-
-def _budget(device: Json) -> str:
-    if device.get("above_idle_j_per_day"):
-        return str(device["budget"])
-    return "mains" if (limit_j := _limit_j(device)) is None else f"{limit_j:g}"
-
-
-def _standing(device: Json) -> str:
-    if device["revoked"]:
-        return "revoked"
-    return f"{presence(device)}, quarantined" if device["quarantined"] else presence(device)
-
-
-def explain(
-    device: DeviceArgument, server: Server, as_json: JsonOption = False, *, verbose: VerboseOption = False
-) -> None:
-    """Show why a device runs its rung, where its energy goes, and what other rungs would cost.
-
-    [bold]bitfleet explain pi-kitchen[/bold]
-    """
-    show(server.get(device_path(server, device)), partial(explanation, verbose=verbose), as_json=as_json)
-
-
-def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
-    """Say what a device runs, and why. `verbose` adds the cost and accuracy of each alternative."""
-    called = device.get("display_name")
-    name = Text(device["id"], "bold") + shown(f" ({called})" if called else "")
-    excluded = device.get("not_asked")
-    lines = [Text("It is not asked to train: ", "yellow") + shown(not_asked(excluded))] if excluded else []
-    if device.get("error"):
-        lines.append(Text("Last error: ", "yellow") + shown(f"{device['error']} ({ago(device['error_at'])})"))
-        lines.append(shown(f"Its log: {spell('logs')} {device['id']}"))
-    if device.get("network_advice"):
-        lines.append(shown(device["network_advice"]))
-    if not device["precision"]:
-        why = device.get("reason") or "one is chosen when the next round starts"
-        return Group(name + shown(f": no precision yet; {why}"), *lines)
-    choice = DeviceChoice.view(device["decision"])
-    named = rung_namer(device.get("architecture"))
-    day = device.get("day")
-    answer: list[RenderableType] = [name + shown(f" runs {running(device, named)}: {device['reason']}.")]
-    answer += [shown(note) for note in (*device.get("notes", ()), *device["doubts"])]
-    if choice.recipe:
-        answer.append(shown(f"in a round: {plural(choice.epochs, 'epoch')}, updates compressed with {choice.recipe}"))
-    if day:
-        accuracies = short_accuracies(choice, device["rung_accuracies"])
-        tables = day_table(day, device["used_j_per_day"]), rung_table(day, choice, accuracies, named)
-        answer += ["", tables[0], "", tables[1], "", shown(day["basis"])]
-    if model := device.get("model"):
-        accuracy = f"accuracy {device['accuracy']}" if device.get("accuracy") else model_accuracy(model)
-        answer.append(shown(f"{model_title(model)}: {accuracy}"))
-    if device.get("not_fine_tuning") and not excluded:
-        lines.append(shown(not_fine_tuning(device)))
-    lines += (shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:])
-    return Group(*answer, *lines, *(_details(device, choice) if verbose else ()))
-
-
-def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
-    named = rung_namer(device.get("architecture"))
-    accuracies = expected_accuracies(choice, device.get("rung_accuracies", {}))
-    objections = not_offered({named(need.precision): need.objection for need in choice.barred if not need.is_pending})
-    return [
-        shown(f"{'When asked, it' if device.get('not_asked') else 'It'} trains {device['trains']}."),
-        *gain_lines(device.get("gain")),
-        *([shown(device["turns"])] if device.get("turns") else []),
-        detailed_table(device.get("day"), choice, accuracies, named),
-        *map(shown, (*describe_savings(choice, named), *objections)),
-        *map(shown, described(DeviceInfo.view(device["birth"]), device["precision"])),
-        shown(accuracy_basis(choice) + (" In the bars, │ is the budget." if device.get("day") else "")),
-    ]
-
-
-def rung(
-    arguments: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[DEVICE]... RUNG",
-            help="Device ids or names, followed by a rung such as W4A4@96. With auto, the fleet chooses again.",
-            show_default=False,
-        ),
-    ] = None,
-    *,
-    bulk: Bulk,
-) -> None:
-    """Fix the rung that devices run. It wins over their budgets, and the fleet makes it if it is missing.
-
-    [bold]bitfleet device rung pi-kitchen W4A4@96[/bold]
-
-    [bold]bitfleet device rung --group lab auto[/bold]
-    """
-    devices, typed = bulk.split(arguments)
-    if typed is None:
-        raise typer.BadParameter("name a device and a rung, such as W4A4@96, or auto")
-    is_auto = typed.lower() == "auto"
-    done = "the rung that the fleet chooses" if is_auto else f"the fixed rung {typed}"
-    bulk.change(devices, {"action": "set_rung", "rung": None if is_auto else typed}, f"has {done}", f"have {done}")
+    return sorted({row.precision for row in rows if row.precision.startswith(f"{precision}@")})
 
 
 def logs(device: DeviceArgument, server: Server, as_json: JsonOption = False) -> None:
@@ -226,126 +120,144 @@ def logs(device: DeviceArgument, server: Server, as_json: JsonOption = False) ->
     """
     answer = server.get(f"{device_path(server, device)}/log")
     if as_json:
-        print(json.dumps(answer, indent=2))
+        print_json(answer)
     else:
-        for line in answer["lines"]:
+        for line in parse(LogView, answer).lines:
             console().print(shown(line), soft_wrap=True)
 
 
-def rename(
-    device: DeviceArgument,
-    name: Annotated[str, typer.Argument(help="The new name, in any language. Omit it to remove the name.")] = "",
+# --- explain ---
+
+
+def explain(
+    device: DeviceArgument, server: Server, as_json: JsonOption = False, *, verbose: VerboseOption = False
+) -> None:
+    """Show why a device runs its rung, where its energy goes, and what other rungs would cost.
+
+    [bold]bitfleet explain pi-kitchen[/bold]
+    """
+    show(server.get(device_path(server, device)), DeviceDetail, partial(explanation, verbose=verbose), as_json=as_json)
+
+
+def explanation(device: DeviceDetail, *, verbose: bool = False) -> RenderableType:
+    """Say what a device runs, and why. `verbose` adds the cost and accuracy of each alternative."""
+    called = f" ({device.display_name})" if device.display_name else ""
+    parts: list[RenderableType] = [Text(device.id, "bold") + shown(f"{called} {decision(device)}")]
+    if not device.precision:
+        return Group(*parts, *_troubles(device))
+    parts += map(shown, (*device.notes, *device.doubts))
+    choice = DeviceChoice.view(device.decision)
+    if choice.recipe:
+        parts.append(shown(f"in a round: {plural(choice.epochs, 'epoch')}, updates compressed with {choice.recipe}"))
+    if day := device.day:
+        parts += ["", drawn(day_table(day, device.used_j_per_day)), "", drawn(rung_table(device)), "", shown(day.basis)]
+    if model := device.model:
+        accuracy = f"accuracy {device.accuracy}" if device.accuracy else model_accuracy(model)
+        parts.append(shown(f"{model_title(model)}: {accuracy}"))
+    return Group(*parts, *_troubles(device), *(_details(device) if verbose else ()))
+
+
+def _troubles(device: DeviceDetail) -> Iterator[Text]:
+    if device.not_asked:
+        yield Text("It is not asked to train: ", "yellow") + shown(not_asked(device.not_asked))
+    if device.error:
+        yield Text("Last error: ", "yellow") + shown(f"{device.error} ({ago(device.error_at)})")
+        yield shown(f"Its log: {spell('logs')} {device.id}")
+    if device.network_advice:
+        yield shown(device.network_advice)
+    if device.not_fine_tuning and not device.not_asked:
+        yield shown(not_fine_tuning(device))
+    for cause in device.quarantine.causes[-MOST_CAUSES:]:
+        yield shown(f"round {cause.round}: {cause.reason}")
+
+
+def _details(device: DeviceDetail) -> Iterator[RenderableType]:
+    yield shown(f"{'When asked, it' if device.not_asked else 'It'} trains {device.trains}.")
+    if device.gain:
+        yield shown(gain_text(device.gain))
+    if device.turns:
+        yield shown(device.turns)
+    table = alternative_table(device)
+    totals_j = day_totals_j(device)
+    if device.day and (most_j := max(totals_j.values())):
+        limit_j = device.day.limit_j
+        table = table.with_column(Column("energy", lambda need: bar(totals_j[need.precision], most_j, limit_j)))
+        table = replace(table, notes=[*table.notes, "In the bars, │ is the budget."])
+    yield drawn(table)
+
+
+# --- energy ---
+
+
+def energy(
+    name: Annotated[str, typer.Argument(metavar="[DEVICE]", help="One device only.", show_default=False)] = "",
     *,
+    last: Annotated[str | None, typer.Option(help="How far back: 36h, 7d or 4w.", show_default="7d")] = None,
+    by: Annotated[str | None, typer.Option(help="Show one row per hour, day or week instead of per device.")] = None,
+    number: Annotated[int | None, typer.Option("--round", help="Show each device's energy in this round.")] = None,
+    device: Annotated[str, typer.Option(help="The same as DEVICE.", show_default=False)] = "",
     server: Server,
+    as_json: JsonOption = False,
 ) -> None:
-    """Set a device's display name. Commands accept the name or the id.
+    """Show where the energy of devices went, the bytes transferred, and the state of budgets and batteries.
 
-    [bold]bitfleet device rename pi-07 'Küche'[/bold]
+    --json without --last and --by prints the entries of all rounds.
+
+    [bold]bitfleet device energy --last 4w[/bold]
+
+    [bold]bitfleet device energy --last 7d --by day pi-kitchen[/bold]
     """
-    device_id = id_of(server, device)
-    server.put(f"/devices/{quote(device_id, '')}/name", {"name": name})
-    say(f"{device_id} is called {name}" if name else f"{device_id} has no display name")
+    only = id_of(server, name or device) if name or device else None
+    if number is not None or (as_json and last is None and by is None):
+        show(_ledger(server, number, only), EnergyView, _ledger_table, as_json=as_json)
+        return
+    if by is not None and by not in list(Step):
+        raise typer.BadParameter(f"{by!r}: expected {', '.join(Step)}", param_hint="--by")
+    zone = local_zone(os.environ)
+    period = {"last_s": _seconds(last or "7d"), "step": by or Step.HOUR, "zone": zone}
+    history = server.get(query("/history", **period, each=by is None, device=only))
+    accounts = server.every(query("/accounts", device=only, limited=not only, limit=LARGEST_PAGE))
+    if as_json:
+        print_json(history | {"accounts": accounts})
+        return
+    _show_history(parse(HistoryView, history), zone)
+    if accounts:
+        display("")
+        display(account_table([parse(AccountView, row) for row in accounts]))
 
 
-def group(
-    arguments: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[DEVICE]... [NAME]",
-            help="Ids or names of devices, then their new group, in any language, or '' for none."
-            " For one device or a group, none is the default.",
-            show_default=False,
-        ),
-    ] = None,
-    *,
-    bulk: Bulk,
-) -> None:
-    """Move devices into a group.
-
-    [bold]bitfleet device group pi-07 pi-08 kitchen[/bold]
-    """
-    devices, name = bulk.split(arguments)
-    where = f"in group {name}" if name else "in no group"
-    bulk.change(devices, {"action": "set_group", "group": name or ""}, f"is {where}", f"are {where}")
+def _show_history(history: HistoryView, zone: tzinfo) -> None:
+    if history.points:
+        display(history_table(history, zone))
+    else:
+        say(f"Nothing since {history_start(history, zone)}.")
 
 
-def revoke(devices: DevicesArgument = None, *, bulk: Bulk) -> None:
-    """Remove devices from the fleet.
-
-    Their ids become free: the same device, or one with a new card or board, can join again with a new token.
-
-    [bold]bitfleet device revoke pi-kitchen pi-hall[/bold]
-    """
-    done = "is revoked: it no longer gets work or models", "are revoked: they no longer get work or models"
-    bulk.send(devices, "/bulk/revoke", {}, *done)
+def _ledger(server: Client, number: int | None, device: str | None) -> object:
+    """Fetch the entries of one round or all rounds. The totals are requested once, not with every page."""
+    path = partial(query, "/energy", round=number, device=device)
+    answer = server.every(path(limit=LARGEST_PAGE, sums="false"), "entries")
+    return answer | {key: value for key, value in server.get(path(limit=1)).items() if key != "entries"}
 
 
-def forget(device: DeviceArgument, server: Server, as_json: JsonOption = False, yes: YesOption = False) -> None:
-    """Remove a device and what the fleet learned from its pictures.
-
-    The classifier is fitted again without the device. Layers that it helped to fine-tune return to the pretrained
-    network, and are fine-tuned again. The versions that it taught can no longer be exported or restored. A model that
-    was trained from scratch keeps what it learned.
-
-    [bold]bitfleet device forget pi-kitchen[/bold]
-    """
-    path = device_path(server, device)
-    confirm_irreversible(f"Remove {device}, and delete the model versions that it has taught?", yes=yes)
-    show(server.post(f"{path}/forget"), partial(_forgotten, device), as_json=as_json)
+def _seconds(length: str) -> float:
+    found = re.fullmatch(r"(\d{1,5})([hdw])", length)
+    if found is None:
+        raise typer.BadParameter(
+            f"{length!r}: expected a number of hours, days or weeks: 36h, 7d, 4w", param_hint="--last"
+        )
+    return int(found[1]) * LENGTHS_S[found[2]]
 
 
-def _forgotten(device: str, answer: Json) -> str:
-    said = [f"{device} is removed from the fleet."]
-    if answer["pictures"]:
-        said.append(f"The next version is made without its {plural(answer['pictures'], 'picture')}.")
-    if rungs := answer.get("rungs"):
-        said.append(f"It helped to fine-tune {', '.join(rungs)}: those layers return to the pretrained network.")
-    if first := answer.get("first_version"):
-        when = " once they are replaced" if answer["trained_rounds"] else ""
-        said.append(f"The versions that it taught, from {first} on, cannot be exported or restored{when}.")
-        said.append("Copies remain in earlier backups, in exported files and on devices.")
-    if answer["trained_rounds"]:
-        said.append(f"Layers that it helped to train in {plural(answer['trained_rounds'], 'round')} stay as they are.")
-        if answer["before"] is not None:
-            said.append(f"To undo that too, roll back: {spell('restore')} {answer['before']}")
-    return "\n".join(said)
-
-
-def cancel_change(server: Server, as_json: JsonOption = False) -> None:
-    """Give up a change to many devices that is still running, or could not be completed.
-
-    The devices that it has reached keep it.
-    """
-    show(server.post("/bulk/cancel"), _cancelled, as_json=as_json)
-
-
-def _cancelled(answer: Json) -> str:
-    names = answer["unchanged"]
-    return f"The change is cancelled. It has not reached {plural(len(names), 'device')}: {some_of(names)}"
-
-
-def quarantine(
-    devices: DevicesArgument = None,
-    *,
-    reason: Annotated[str, typer.Option(help=f"The reason, which '{spell('explain')}' shows.")],
-    bulk: Bulk,
-) -> None:
-    """Stop assigning training to devices until you release them; they keep their model.
-
-    'bitfleet explain' shows the reasons.
-
-    [bold]bitfleet device quarantine pi-kitchen --reason 'lens is broken'[/bold]
-    """
-    bulk.change(
-        devices,
-        {"action": "quarantine", "reason": reason},
-        "is in quarantine: it keeps its model and does not train until you release it",
-        "are in quarantine until you release them",
-    )
-
-
-def release(devices: DevicesArgument = None, *, bulk: Bulk) -> None:
-    """Let quarantined devices train again, and clear their record of suspicious updates."""
-    bulk.change(
-        devices, {"action": "release"}, "is out of quarantine and trains again", "are out of quarantine and train again"
-    )
+def _ledger_table(ledger: EnergyView) -> RenderableType:
+    """Tabulate energy by round, device and purpose, with totals."""
+    if not ledger.entries:
+        return shown("No energy was reported for this round.")
+    rows = defaultdict[tuple[str, str], list[EnergyEntry | EnergyTotal]](list)
+    for entry in ledger.entries:
+        rows[str(entry.round), entry.device].append(entry)
+    rows["", "all devices"] += ledger.totals
+    table = terminal.Table("round", "device", *PURPOSES, "total")
+    for (number, device), entries in rows.items():
+        table.add_row(number, device, *(energy_sum(entries, [purpose]) for purpose in PURPOSES), energy_sum(entries))
+    return Group(table, shown(f"{energy_sum(ledger.totals) or '0 J'} in all; ~ is modelled, not measured"))

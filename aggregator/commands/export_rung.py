@@ -2,8 +2,7 @@
 
 import json
 import time
-from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -12,22 +11,14 @@ from urllib.parse import quote
 
 from pydantic import TypeAdapter
 
-from bitfleet.aggregator.api.client import Client
-from bitfleet.aggregator.api.queries.export import ExportPlan, ExportState, export_plan, with_card_facts
-from bitfleet.aggregator.commands.console import query
-from bitfleet.aggregator.jobs.job import SOLVED, Job
-from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
-from bitfleet.aggregator.models import export_set
+from bitfleet.aggregator.api.client import Client, query
+from bitfleet.aggregator.api.queries.export import ExportPlan, ExportState
+from bitfleet.aggregator.commands.console import MAIN, warn
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.storage import audit, state_dir
-from bitfleet.aggregator.storage.blobs import BlobReader
-from bitfleet.aggregator.storage.store import StoreReader
-from bitfleet.aggregator.storage.tables import MAIN, Model
 from bitfleet.common.files.outputs import make_parent_folder, write_outputs
 from bitfleet.common.progress import ProgressLog
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import say, say_note
-from bitfleet.export.batch import Cache
 from bitfleet.export.card import card
 from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_text
 from bitfleet.export.commands.console import model_file_in, show, write_for
@@ -43,15 +34,7 @@ PATIENCE: Final = 5
 """Polls in a row that must find a rung blocked. Between two rounds, it may seem so for a moment."""
 
 
-@dataclass(frozen=True, slots=True)
-class Fetched:
-    """A rung's ONNX file."""
-
-    plan: ExportPlan
-    model: bytes
-
-
-def from_server(server: Client, job: str, order: Order, target: str | None, *, waits: bool) -> Fetched:
+def from_server(server: Client, job: str, order: Order, target: str | None, *, waits: bool) -> tuple[ExportPlan, bytes]:
     """Request the rung if need be, and follow the work. Raises ExportError if it is blocked, unless this `waits`."""
     plans = TypeAdapter(ExportPlan)
     progress = ProgressLog(partial(say, stderr=True), time.monotonic)
@@ -66,8 +49,7 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
         if target:
             form_for(target, parse_rung(plan.rung))  # before devices spend energy on it
         if plan.state is ExportState.READY:
-            model = server.download(query(f"/export/{rung}/model", job=job, version=plan.version))
-            return Fetched(plan, model)
+            return plan, server.download(query(f"/export/{rung}/model", job=job, version=plan.version))
         blocked = blocked + 1 if plan.state is ExportState.BLOCKED else 0
         if blocked >= PATIENCE and not waits:
             cancel = spell(f"model request {name} --cancel", "" if job == MAIN else f"--job {job}")
@@ -83,53 +65,25 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
         time.sleep(POLL_S)
 
 
-def stored_job(state: Path, name: str) -> Job:
-    """Return the network and the ladder that a job last ran with."""
-    jobs = stored_jobs(state)
-    if name not in jobs:
-        raise ExportError(f"job {name!r} is not known: the jobs in {state} are {', '.join(jobs) or 'none'}")
-    found = jobs[name]
-    architecture = found.last_architecture or found.architecture
-    if found.defaults.get("classifier") != SOLVED:
-        return Job(architecture)
-    rungs = found.last_precisions or found.defaults["precisions"]
-    return Job(architecture, classifier=SOLVED, training_share=0.0, precisions=tuple(map(parse_rung, rungs)))
-
-
-def from_folder(state: Path, job: str, order: Order, fleet: str | None, cache: Path | None) -> Fetched:
-    """Read a model from a state folder. Raises ExportError if that needs devices."""
-    settings = stored_job(state, job)
-    blobs = BlobReader(state / state_dir.BLOBS)
-    with closing(StoreReader(state_dir.database_of(state))) as store, blobs.held():
-        with store.of(job).reading() as session:
-            plan = export_plan(session, settings, order)
-            if plan.version is None:
-                raise ExportError(plan.text)
-            row = session.get_one(Model, plan.version)
-        model = export_set.file_of(store.of(job), blobs, row, plan.rung, fleet, Cache(cache) if cache else None)
-        audit.leave(state, "export", rung=plan.rung, job=job)
-        with store.of(job).reading() as session:
-            return Fetched(plan, with_card_facts(session, row, plan.rung, model))
-
-
-def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, *, as_json: bool) -> None:
+def write(
+    plan: ExportPlan, model: bytes, out: Path, target: str | None, pictures: Path | None, *, as_json: bool
+) -> None:
     """Write the model, its card and the files for a target. `out` is a folder, or the model's file."""
-    plan = found.plan
     file = model_file_in(out, f"{parse_rung(plan.rung)}.onnx")
     card_file = file.with_suffix(".card.md")
-    for_target = write_for(target, found.model, file.with_stem(f"{file.stem}-{target}"), pictures) if target else None
-    files = {file: found.model, card_file: card(found.model).encode()} | _updated_index(file, found.model)
+    for_target = write_for(target, model, file.with_stem(f"{file.stem}-{target}"), pictures) if target else None
+    files = {file: model, card_file: card(model).encode()} | _updated_index(file, model)
     make_parent_folder(file)
     write_outputs(files, notify=say_note)
-    metadata = read_metadata(parse(found.model))
+    metadata = read_metadata(parse(model))
     accuracy = metadata.get(FLEET_ACCURACY) or metadata.get("accuracy")
     facts: dict[str, Any] = {
         "rung": plan.rung,
         "version": int(metadata["round"]),
         "file": str(file),
         "card": str(card_file),
-        "bytes": len(found.model),
-        "sha256": sha256(found.model).hexdigest(),
+        "bytes": len(model),
+        "sha256": sha256(model).hexdigest(),
         "classes": sum(map(bool, read_class_names(metadata))) or None,
         "layers": describe_layers(metadata) if "backbone" in metadata else None,
         "accuracy": float(accuracy) if accuracy else None,
@@ -143,8 +97,7 @@ def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, 
         show(facts | for_people, as_json=False)
         if for_target:
             show(for_target, as_json=False)
-    for warning in plan.warnings:
-        say(warning, label="warning", style="yellow", stderr=True)
+    warn(plan.warnings, stderr=True)
 
 
 def _updated_index(file: Path, model: bytes) -> dict[Path, bytes]:

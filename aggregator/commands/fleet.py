@@ -3,6 +3,7 @@
 import os
 import time
 import webbrowser
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import Annotated, Final
 from urllib.parse import quote, urlsplit
@@ -11,12 +12,23 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from bitfleet.aggregator.api.client import ClientError
-from bitfleet.aggregator.api.views import Columns, Json, ago, at, some_of
-from bitfleet.aggregator.api.views.devices import doing, not_asked, not_fine_tuning, presence, running
-from bitfleet.aggregator.api.views.energy import day_joules, used
-from bitfleet.aggregator.api.views.fleet import outlook
+from bitfleet.aggregator.api.client import ClientError, query
+from bitfleet.aggregator.api.views import Column, Table, Time, at, some_of
+from bitfleet.aggregator.api.views.devices import (
+    Live,
+    device_state,
+    doing,
+    not_asked,
+    not_fine_tuning,
+    planned_against_limit,
+    running,
+)
+from bitfleet.aggregator.api.views.energy import used
+from bitfleet.aggregator.api.views.fleet import LeafView, Progress, StatusView, leaf_table, outlook
 from bitfleet.aggregator.api.views.models import (
+    GainView,
+    findings,
+    gain_text,
     model_accuracy,
     model_title,
     rung_heading,
@@ -25,15 +37,24 @@ from bitfleet.aggregator.api.views.models import (
     unused_rungs,
 )
 from bitfleet.aggregator.api.views.rounds import round_state
-from bitfleet.aggregator.commands.console import JobOption, JsonOption, Server, VerboseOption, query, show, table_of
-from bitfleet.aggregator.commands.gains import gain_lines, gain_table
-from bitfleet.aggregator.commands.invitation import url_for_devices
+from bitfleet.aggregator.commands.console import (
+    MAIN,
+    JobOption,
+    JsonOption,
+    Server,
+    VerboseOption,
+    drawn,
+    show,
+    show_list,
+)
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.ports import LOOPBACK
+from bitfleet.aggregator.problems import Headline, Kind, Problem
+from bitfleet.common import terminal
 from bitfleet.common.number_formats import plural, span
 from bitfleet.common.spelling import PROGRAM, spell
-from bitfleet.common.terminal import Table, say, shown
-from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.common.terminal import say, shown
+from bitfleet.protocol.classifier.gain import Verdict
 from bitfleet.protocol.wire.messages import Status
 
 ON_A_DEVICE: Final = (spell("doctor"), spell("run"))
@@ -46,24 +67,20 @@ MOST_TOLD: Final = 10
 """Number of devices for which `status` adds a line below the table."""
 MOST_ROWS: Final = 10
 """The row limit of the `status` table, which keeps the problems above it on the screen."""
-_FEW_COLUMNS: Final[Columns] = {
-    "device": "id",
-    "name": "display_name",
-    "status": presence,
-    "doing": doing,
-    "progress": lambda row: f"{row['progress']:.0%}" if row["task"] and row["status"] != Status.OFFLINE else "",
-    "precision": lambda row: running(row) + _fixed_note(row["precision"], row.get("fixed_rung", "")),
-    "accuracy": lambda row: row.get("accuracy", ""),
-    "J a day": lambda row: _against_budget(row.get("planned_j_per_day"), row.get("day_limit_j")),
-    "budget used": lambda row: used(row.get("budget_used")),
-}
-DEVICES: Final[Columns] = {**_FEW_COLUMNS, "last update": lambda row: ago(row.get("last_update_at", 0.0))}
-_RUNG_KEYS: Final = ("precision", "model_precision", "moving_to", "fixed_rung")
 SEVERITIES: Final = {"critical": "red", "warning": "yellow", "info": "blue"}
+_HELPS: Final = {
+    Verdict.HELPS: "yes",
+    Verdict.ONE_CLASS: "yes",
+    Verdict.MAY_HELP: "uncertain",
+    Verdict.NO_HELP: "no",
+    Verdict.TOO_FEW: "too few to tell",
+}
 
 
 def open_page(server: Server) -> None:
     """Print a link that signs you in to the web page, and open it if there is a browser. It works once."""
+    from bitfleet.aggregator.commands.invitation import url_for_devices
+
     url = server.url
     is_over_ssh = "SSH_CONNECTION" in os.environ
     if is_over_ssh and url.startswith("https:"):  # without TLS, the link's code must not cross the network
@@ -84,193 +101,193 @@ def status(
     server: Server,
     as_json: JsonOption = False,
     *,
-    job: JobOption = "main",
+    job: JobOption = MAIN,
     every: Annotated[
         bool, typer.Option("--all", help=f"List all devices, even if there are over {MOST_ROWS}.")
     ] = False,
     verbose: VerboseOption = False,
 ) -> None:
     """Show the fleet's health, its model and accuracy, and what its devices are doing."""
-    show(
-        server.get(query("/status", job=job, brief=None if every or as_json else "true")),
-        partial(status_table, url=server.url, every=every, verbose=verbose),
-        as_json=as_json,
-    )
+    answer = server.get(query("/status", job=job, brief=None if every or as_json else "true"))
+    show(answer, StatusView, partial(status_table, url=server.url, every=every, verbose=verbose), as_json=as_json)
 
 
-def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: bool = False) -> RenderableType:
+def status_table(status: StatusView, url: str = "", *, every: bool = False, verbose: bool = False) -> RenderableType:
     """Show problems, the fleet and its devices. If there are no devices, explain how to join at `url`."""
-    found = answer["problems"]
-    others = answer["leaves"]
-    well = _all_is_well(answer.get("headline"))
-    parts: list[RenderableType] = [*well, *_problems(found, url)]
-    has_progress = bool(answer.get("progress"))
-    if verbose or not has_progress or answer.get("next_round_at") or not answer["devices"]:
-        parts.append(_fleet(answer))
-    if not (answer["live"] or answer.get("unlisted") or others):
-        has_applicants = any(problem["kind"] == "approval" for problem in found)
+    parts: list[RenderableType] = [*_all_is_well(status.headline), *_problems(status.problems, url)]
+    if verbose or not status.progress or status.next_round_at or not status.devices:
+        parts.append(_fleet(status))
+    if not (status.live or status.unlisted or status.leaves):
+        has_applicants = any(problem.kind is Kind.APPROVAL for problem in status.problems)
         return Group(*parts, *([] if has_applicants else first_device(url)))
-    live = answer["live"]
-    count = len(live) + answer.get("unlisted", 0)
-    if has_progress:
-        named = rung_namer(answer["architecture"])
-        records = {model["rung"]: model["accuracy_record"] for model in answer["models"]}
-        accuracies = {rung: short_accuracy(record) for rung, record in records.items() if record}
-        live = [device | {"accuracy": accuracies.get(device["model_precision"], "")} for device in live]
-        live = [device | {key: named(device.get(key, "")) for key in _RUNG_KEYS} for device in live]
-        parts += map(shown, _summary(answer, verbose=verbose))
-    else:
-        in_headline = well and any(file["accuracy"] for file in answer["running"])
-        parts += [
-            shown(line) for line in (answer.get("activity"), "" if in_headline else answer.get("accuracy")) if line
-        ]
+    lines = _pretrained(status, status.progress, verbose=verbose) if status.progress else _from_scratch(status)
+    parts += map(shown, filter(None, lines))
     if verbose:
-        parts += findings(answer["evaluation"]) if answer.get("evaluation") else []
-        parts += gain_lines(answer.get("gain"))
-        parts += gain_table(live) if every or 1 < count <= MOST_ROWS else []
-    if others:
-        parts.append(_leaf_table(others))
-    columns = DEVICES if verbose or not has_progress else _FEW_COLUMNS
-    headed = {
-        rung_heading(answer.get("rungs")) if title == "precision" else title: cell for title, cell in columns.items()
-    }
-    parts += _devices(live, found, count=count, every=every, columns=headed)
-    return Group(*parts)
+        parts += _gains(status, every=every)
+    if status.leaves:
+        parts.append(drawn(leaf_table(status.leaves)))
+    return Group(*parts, *_devices(status, every=every, verbose=verbose))
 
 
-def _fixed_note(chosen: str, fixed: str) -> str:
-    """A device has another rung while its fixed one is being made, or if it cannot run that."""
-    if not fixed:
-        return ""
-    return " (fixed)" if chosen == fixed else f" ({fixed} is fixed)"
+def _is_well(headline: Headline) -> bool:
+    return not headline.severity and bool(headline.since)
 
 
-def _against_budget(planned_j: float | None, limit_j: float | None) -> str:
-    return day_joules(planned_j) + ("" if planned_j is None or limit_j is None else f" of {day_joules(limit_j)}")
+def _all_is_well(headline: Headline) -> Iterator[Text]:
+    """The headline, unless it is the first problem, which is printed with its remedy."""
+    if _is_well(headline):
+        yield shown(f"{headline.text} (no problems for {span(time.time() - headline.since)})", "bold green")
 
 
-def _summary(answer: Json, *, verbose: bool) -> list[str]:
-    """Describe a pretrained fleet's models and its work."""
-    models = answer["models"]
+def _problems(problems: Sequence[Problem], url: str) -> Iterator[Text]:
+    """Format each problem with its age and remedy. `url` is the aggregator's address."""
+    now = time.time()
+    for problem in problems:
+        since = f" (for {span(now - problem.since)})" if problem.since else ""
+        until = f" It ends in {span(problem.until - now)}." if problem.until > now else ""
+        where = f"{problem.leaf}: " if problem.leaf else ""
+        yield Text(f"{problem.severity}: ", SEVERITIES[problem.severity]) + shown(f"{where}{problem.summary}{since}")
+        yield shown(f"  {problem.remedy}{until}")
+        if problem.command:  # on its own line, for copying
+            takes_url = problem.command.startswith(PROGRAM) and not problem.command.startswith(ON_A_DEVICE)
+            there = f" --url {url}/leaves/{problem.leaf}" if problem.leaf and takes_url else ""
+            yield shown(f"    {problem.command}{there}")
+
+
+def _fleet(status: StatusView) -> Text:
+    held = ""
+    if status.paused:
+        held = f", paused: {status.paused_because}" if status.paused_because else ", paused"
+    elif status.next_round_at:
+        held = f"; the next one starts {at(status.next_round_at)}, or immediately with '{spell('resume')}'"
+    online = f"{status.online} of {plural(status.devices, 'device')} online"
+    details = f": {_round(status)}{held}; model {status.model_version}; {online}; broker {status.broker}"
+    return Text.assemble((status.fleet, "bold"), shown(details))
+
+
+def _round(status: StatusView) -> str:
+    if not status.round:
+        return "before the first round"
+    planned = status.rounds_planned
+    state = round_state(status.state, status.ending)
+    if planned and status.round > planned:  # a rollback also counts as a round
+        return f"all {plural(planned, 'round')} done, then round {status.round}, {state}"
+    return f"round {status.round}{f' of {planned}' if planned else ''}, {state}"
+
+
+def _from_scratch(status: StatusView) -> list[str]:
+    is_in_headline = _is_well(status.headline) and any(file.accuracy for file in status.running)
+    return [status.activity, "" if is_in_headline else status.accuracy]
+
+
+def _pretrained(status: StatusView, progress: Progress, *, verbose: bool) -> list[str]:
+    """Describe a pretrained fleet's models and its work. Some lines may be empty."""
+    models = status.models
     lines = [f"{model_title(model)}: {model_accuracy(model)}" for model in models] or ["No model yet."]
     lines += [
-        f"{model['name']} was fine-tuned without the pictures of {some_of(model['fine_tuned_without'])}."
+        f"{model.name} was fine-tuned without the pictures of {some_of(model.fine_tuned_without)}."
         for model in models
-        if model.get("fine_tuned_without")
+        if model.fine_tuned_without
     ]
-    records = filter(None, (model["accuracy_record"] for model in models))
-    notes = [caveat for record in records for caveat in record.get("caveats", ())]
-    evaluation = answer["evaluation"]
-    if evaluation and evaluation["accuracy"] is None and not verbose:
-        notes.append(evaluation["advice"])
+    notes = [caveat for model in models if model.accuracy_record for caveat in model.accuracy_record.caveats]
+    if status.evaluation and status.evaluation.accuracy is None and not verbose:
+        notes.append(status.evaluation.advice)
     lines += dict.fromkeys(notes)
-    progress = answer["progress"]
-    is_waiting = not (progress["is_idle"] or progress["is_timed"])
-    now = answer["activity"] if is_waiting else ""
-    lines.append(now or f"{progress['title']}. {outlook(progress)}".strip())
-    lines += progress.get("waits", ())
+    is_waiting = not (progress.is_idle or progress.is_timed)
+    now = status.activity if is_waiting else ""
+    lines += [now or f"{progress.title}. {outlook(progress)}".strip(), *progress.waits]
     if verbose:
-        left_out = [device for device in answer["live"] if device["not_fine_tuning"]]
-        lines += [] if is_waiting else [answer["activity"]]
-        lines += [*_rungs(answer), *map(not_fine_tuning, left_out[:MOST_TOLD]), answer["accuracy"]]
-        lines.append(answer.get("unchecked_labels", ""))
-    elif progress.get("left_out"):
-        lines.append(f"Left out for their budgets: {some_of(progress['left_out'])}.")
-    return list(filter(None, lines))
-
-
-def _rungs(answer: Json) -> list[str]:
-    """Return a line for each rung in use, unless the job's activity says the same, and one line for all others."""
-    rungs = answer.get("rungs", [])
-    unused = [each["rung"] for each in rungs if each["code"] == Why.UNUSED]
-    lines = [each["text"] for each in rungs if each["rung"] not in unused and each["text"] != answer["activity"]]
-    return [*lines, unused_rungs(list(map(rung_namer(answer["architecture"]), unused)))] if unused else lines
-
-
-def _all_is_well(headline: Json | None) -> list[Text]:
-    """The headline, unless it is the first problem, which is printed with its remedy."""
-    if headline is None or headline["severity"] or not headline["since"]:
-        return []
-    return [
-        Text(style="bold green")
-        + shown(f"{headline['text']} (no problems for {span(time.time() - headline['since'])})")
-    ]
-
-
-def _fleet(answer: Json) -> Text:
-    where = _progress(answer["round"], answer["rounds_planned"], round_state(answer["state"], answer.get("ending", "")))
-    why = f": {answer['paused_because']}" if answer["paused_because"] else ""
-    held = f", paused{why}" if answer["paused"] else ""
-    if not held and answer.get("next_round_at"):
-        held = f"; the next one starts {at(answer['next_round_at'])}, or immediately with '{spell('resume')}'"
-    details = (
-        f": {where}{held}; model {answer['model_version']}; {answer['online']} of {plural(answer['devices'], 'device')}"
-        f" online; broker {answer['broker']}"
-    )
-    return Text.assemble((answer["fleet"], "bold"), shown(details))
-
-
-def _devices(
-    live: list[Json], problems: list[Json], *, count: int, every: bool, columns: Columns
-) -> list[RenderableType]:
-    """A table of all devices of a small fleet, and of those with problems in a large one. It has `count` in all."""
-    named = {name for problem in problems for name in problem["devices"]}
-    listed = live if every or count <= MOST_ROWS else [device for device in live if device["id"] in named][:MOST_ROWS]
-    parts: list[RenderableType] = [table_of(listed, columns)] if listed else []
-    if len(listed) < count:
-        parts.append(shown(f"To list all {count:,} devices: {spell('status --all')}"))
-    unexplained = [
-        device
-        for device in live
-        if device["id"] not in named or (device.get("not_asked") or {}).get("code") not in PROBLEMS
-    ]
-    return [*parts, *_left_out(unexplained, has_all=len(live) == count)]
-
-
-def findings(evaluation: Json) -> list[Text]:
-    """Describe a model's most common mistakes, and which pictures would help."""
-    lines = [f"{evaluation['confusions']}."] if evaluation["confusions"] else []
-    if evaluation.get("advice"):
-        lines.append(evaluation["advice"])
-    elif evaluation["wanted"]:
-        lines.append(f"More pictures of {quoted(evaluation['wanted'])} would help most.")
-    return [shown(f"  {line}") for line in lines]
-
-
-def _problems(answer: list[Json], url: str) -> list[Text]:
-    """Format each problem with its age and remedy. `url` is the aggregator's address."""
-    lines = []
-    for problem in answer:
-        since = f" (for {span(time.time() - problem['since'])})" if problem["since"] else ""
-        until = f" It ends in {span(problem['until'] - time.time())}." if problem["until"] > time.time() else ""
-        leaf = problem.get("leaf", "")
-        takes_url = problem["command"].startswith(PROGRAM) and not problem["command"].startswith(ON_A_DEVICE)
-        there = f" --url {url}/leaves/{leaf}" if leaf and takes_url else ""
-        label = Text(f"{problem['severity']}: ", SEVERITIES[problem["severity"]])
-        where = f"{leaf}: " if leaf else ""
-        lines += [label + shown(f"{where}{problem['summary']}{since}"), shown(f"  {problem['remedy']}{until}")]
-        if problem["command"]:  # on its own line, for copying
-            lines.append(shown(f"    {problem['command']}{there}"))
+        left_out = [device for device in status.live if device.not_fine_tuning]
+        lines += ["" if is_waiting else status.activity, *_rungs(status), *map(not_fine_tuning, left_out[:MOST_TOLD])]
+        lines += [status.accuracy, status.unchecked_labels]
+    elif progress.left_out:
+        lines.append(f"Left out for their budgets: {some_of(progress.left_out)}.")
     return lines
 
 
-def _left_out(live: list[Json], *, has_all: bool) -> list[Text]:
-    """Return one line for each device that rounds exclude. Unless `live` `has_all` devices, their number is unknown."""
-    lines = [
-        shown(f"{device['id']} is not asked to train: {not_asked(device['not_asked'])}")
-        for device in live
-        if device.get("not_asked") and device["not_asked"]["code"] not in EXPECTED
+def _rungs(status: StatusView) -> list[str]:
+    """Return a line for each rung in use, unless the job's activity says the same, and one line for all others."""
+    named = rung_namer(status.architecture)
+    unused = [named(each.rung) for each in status.rungs if each.code is Why.UNUSED]
+    lines = [each.text for each in status.rungs if each.code is not Why.UNUSED and each.text != status.activity]
+    return [*lines, unused_rungs(unused)] if unused else lines
+
+
+def _gains(status: StatusView, *, every: bool) -> Iterator[RenderableType]:
+    """Describe the model's mistakes, and what the fleet adds. The table has the devices with any figure."""
+    if status.evaluation:
+        yield from (shown(f"  {line}") for line in findings(status.evaluation))
+    if status.gain:
+        yield shown(gain_text(status.gain))
+    gains = {
+        row.id: gain for row in status.live if (gain := row.gain) and (gain.alone or gain.fleet or gain.fine_tuned)
+    }
+    if gains and (every or 1 < len(status.live) + status.unlisted <= MOST_ROWS):
+        table = terminal.Table("device", "points gained", "own classes", "fleet helps")
+        for device, gain in gains.items():
+            points = "" if gain.points is None else f"{gain.points:+}"
+            classes = f"{gain.classes_alone} of {gain.classes_with_fleet}" if gain.classes_alone else ""
+            table.add_row(device, points, classes, _helps(gain))
+        yield table
+
+
+def _helps(gain: GainView) -> str:
+    if gain.verdict is Verdict.NO_HELP and (gain.classes_alone or 0) < (gain.classes_with_fleet or 0):
+        return "only adds classes"
+    return _HELPS.get(gain.verdict, "")
+
+
+def _devices(status: StatusView, *, every: bool, verbose: bool) -> Iterator[RenderableType]:
+    """List all devices of a small fleet, and those with problems in a large one."""
+    count = len(status.live) + status.unlisted
+    troubled = {name for problem in status.problems for name in problem.devices}
+    listed = status.live
+    if count > MOST_ROWS and not every:
+        listed = [device for device in listed if device.id in troubled][:MOST_ROWS]
+    if listed:
+        table = _live_table(status, listed)
+        yield drawn(table if verbose or not status.progress else table.without("last update"))
+    if len(listed) < count:
+        yield shown(f"To list all {count:,} devices: {spell('status --all')}")
+    yield from _left_out(status, troubled)
+
+
+def _live_table(status: StatusView, devices: Sequence[Live]) -> Table[Live]:
+    named = rung_namer(status.architecture if status.progress else None)
+    accuracies = {model.rung: short_accuracy(model.accuracy_record) for model in status.models if model.accuracy_record}
+
+    def rung(device: Live) -> str:
+        """A device has another rung while its fixed one is being made, or if it cannot run that."""
+        if not device.fixed_rung:
+            return running(device, named)
+        fixed = "fixed" if device.precision == device.fixed_rung else f"{named(device.fixed_rung)} is fixed"
+        return f"{running(device, named)} ({fixed})"
+
+    columns: list[Column[Live]] = [
+        Column("device", lambda row: row.id),
+        Column("name", lambda row: row.display_name),
+        Column("status", device_state),
+        Column("doing", doing),
+        Column("progress", lambda row: f"{row.progress:.0%}" if row.task and row.status != Status.OFFLINE else ""),
+        Column(rung_heading(status.rungs), rung),
+        Column("accuracy", lambda row: accuracies.get(row.model_precision, "")),
+        Column("J a day", planned_against_limit),
+        Column("budget used", lambda row: used(row.budget_used)),
+        Column("last update", lambda row: Time(row.last_update_at)),
     ]
-    more = len(lines) - MOST_TOLD if has_all else 0
-    return lines[:MOST_TOLD] + ([shown(f"{more} more are not asked to train: see explain DEVICE")] if more > 0 else [])
+    return Table(columns, devices)
 
 
-def _progress(number: int, planned: int, state: str) -> str:
-    if not number:
-        return "before the first round"
-    if planned and number > planned:  # a rollback also counts as a round
-        return f"all {plural(planned, 'round')} done, then round {number}, {state}"
-    return f"round {number}{f' of {planned}' if planned else ''}, {state}"
+def _left_out(status: StatusView, troubled: Collection[str]) -> Iterator[Text]:
+    """Yield a line for each device that rounds exclude, unless that is routine, or one of the problems says it."""
+    lines = []
+    for device in status.live:
+        why = device.not_asked
+        if why and why.code not in EXPECTED and not (device.id in troubled and why.code in PROBLEMS):
+            lines.append(f"{device.id} is not asked to train: {not_asked(why)}")
+    yield from map(shown, lines[:MOST_TOLD])
+    if len(lines) > MOST_TOLD and not status.unlisted:
+        yield shown(f"{len(lines) - MOST_TOLD} more are not asked to train: see explain DEVICE")
 
 
 def first_device(url: str) -> list[Text]:
@@ -304,13 +321,4 @@ def leaves(
         server.delete(f"/leaves/{quote(forget, '')}")
         say(f"removed leaf aggregator {forget}; it will be listed again if it comes back")
     else:
-        show(server.get("/leaves"), _leaf_table, as_json=as_json)
-
-
-def _leaf_table(answer: list[Json]) -> Table:
-    table = Table("leaf", "devices", "online", "problems", "seen", "version", "address")
-    for leaf in answer:
-        seen = ago(leaf["seen_at"]) if leaf["is_there"] else f"away, seen {ago(leaf['seen_at'])}"
-        counts = (str(leaf[name]) for name in ("devices", "online", "problems"))
-        table.add_row(leaf["name"], *counts, seen, leaf["version"], leaf["address"])
-    return table
+        show_list(server.get("/leaves"), LeafView, leaf_table, as_json=as_json)

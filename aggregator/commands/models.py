@@ -1,35 +1,48 @@
 """Commands that list, download and roll back model versions, and name their classes."""
 
-from dataclasses import fields
-from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 from urllib.parse import quote
 
 import typer
+from pydantic import TypeAdapter
 from rich.console import Group, RenderableType
 
-from bitfleet.aggregator.api.client import Client, ClientError
-from bitfleet.aggregator.api.views import Columns, Json
-from bitfleet.aggregator.api.views.models import is_unused, not_offered, rung_heading, rung_namer, unused_rungs
+from bitfleet.aggregator.api.client import Client, ClientError, parse, query
+from bitfleet.aggregator.api.views import Column, Table, outcomes
+from bitfleet.aggregator.api.views.changes import ResetAnswer, RestoreAnswer, UndoAnswer
+from bitfleet.aggregator.api.views.models import (
+    ClassesView,
+    EvaluationView,
+    LadderView,
+    ModelView,
+    RungView,
+    findings,
+    ladder_table,
+    rung_heading,
+    version_table,
+)
 from bitfleet.aggregator.commands.console import (
+    MAIN,
     JobOption,
     JsonOption,
     Server,
     YesOption,
     bar,
     confirm_irreversible,
+    display,
     fleet_rung_namer,
     id_of,
-    query,
+    print_json,
+    report,
     show,
-    table_of,
+    warn,
 )
-from bitfleet.aggregator.commands.fleet import findings
+from bitfleet.aggregator.model_states import RungActivity
+from bitfleet.common import terminal
 from bitfleet.common.files.outputs import make_output_folder, write_output
-from bitfleet.common.number_formats import size
 from bitfleet.common.spelling import spell
-from bitfleet.common.terminal import Table, class_table, say, say_note, shown
+from bitfleet.common.terminal import class_table, say, say_note, shown
 from bitfleet.protocol.classifier.accuracy import ClassAccuracy
 
 
@@ -41,7 +54,7 @@ def models(
         typer.Option(help="Save the newest ONNX files, and the weights they were made from, in this folder."),
     ] = None,
     as_json: JsonOption = False,
-    job: JobOption = "main",
+    job: JobOption = MAIN,
 ) -> None:
     """Show the ladder and the versions of the model with their ONNX files, or download the newest.
 
@@ -49,95 +62,62 @@ def models(
 
     [bold]bitfleet model list --download models/[/bold]
     """
-    found = server.every(query("/models", job=job))
-    if download and found:
-        newest = {model.get("rung"): model for model in reversed(found) if model["exports"]}
-        for model in _downloadable(list(newest.values()) or found[:1]):
+    answer = server.every(query("/models", job=job))
+    versions = [parse(ModelView, row) for row in answer] if download or not as_json else []
+    if download:
+        for model in _downloadable(versions):
             download_newest(server, model, download)
-    may_have_ladder = not as_json and found and "rung" in found[0]
-    ladder = server.get(query("/ladder", job=job)) if may_have_ladder else {}
-    show(found, partial(_model_table, heading=rung_heading(ladder.get("rungs"))), as_json=as_json)
-    if ladder.get("rungs"):
-        show(ladder, _ladder_table, as_json=False)
+    if as_json:
+        print_json(answer)
+        return
+    ladder = server.read(LadderView, query("/ladder", job=job))
+    display(version_table(versions, rung_heading(ladder.rungs)))
+    if evaluation := next((model.evaluation for model in versions if model.evaluation), None):
+        display(_by_class(evaluation))
+    if ladder.rungs:
+        display(_with_energy_bars(ladder_table(ladder)))
 
 
-def _downloadable(newest: list[Json]) -> list[Json]:
-    """Leave out the withheld versions of lower rungs, which are not replaced while nobody needs them."""
-    for model in (model for model in newest if model.get("is_withheld")):
-        cause = f"version {model['version']} has learned from a device that was forgotten"
-        if not model["rung"]:
+def _downloadable(versions: list[ModelView]) -> list[ModelView]:
+    """Choose the newest of each rung. Lower rungs that are withheld are not replaced while nobody needs them."""
+    newest = list({model.rung: model for model in reversed(versions) if model.exports}.values()) or versions[:1]
+    for model in (model for model in newest if model.is_withheld):
+        cause = f"version {model.version} has learned from a device that was forgotten"
+        if not model.rung:
             raise ClientError(f"model {cause}: wait until the fleet has made the next version")
-        say(f"{model['rung']} is left out: {cause}", label="warning", style="yellow", stderr=True)
-    return [model for model in newest if not model.get("is_withheld")]
+        warn([f"{model.rung} is left out: {cause}"], stderr=True)
+    return [model for model in newest if not model.is_withheld]
 
 
-def _ladder_table(ladder: Json) -> RenderableType:
-    named = rung_namer(ladder.get("architecture"))
-    unused = [rung["precision"] for rung in ladder["rungs"] if is_unused(rung)]
-    rungs = [rung for rung in ladder["rungs"] if rung["precision"] not in unused]
-    most_mj = max(rung["energy_mj"] or 0.0 for rung in rungs)
-    columns: Columns = {
-        f"{ladder.get('network', '')} rung".strip(): lambda rung: named(rung["precision"]),
-        "version": lambda rung: rung["version"] or "",
-        "accuracy": _accuracy,
-        "fine-tuned": lambda rung: "yes" if rung["trained"] else "no",
-        "mJ/inference": lambda rung: f"{rung['energy_mj']:.3g} {rung['source']}" if rung["energy_mj"] else "",
-        "energy": lambda rung: bar(rung["energy_mj"], most_mj) if rung["energy_mj"] else "",
-        "devices": "devices",
-    }
-    lines = [rung["activity"]["text"] for rung in rungs if rung.get("activity")]
-    lines += not_offered({named(rung["precision"]): rung["objection"] for rung in rungs})
-    if for_export := [named(rung["precision"]) for rung in rungs if rung.get("export_only")]:
-        lines.append(f"For export only, since the job's precisions do not list them: {', '.join(for_export)}.")
-    if unused:
-        lines.append(unused_rungs(list(map(named, unused))))
-    return Group(table_of(rungs, columns), *map(shown, lines))
+def _with_energy_bars(table: Table[RungView]) -> Table[RungView]:
+    most_mj = max(rung.energy_mj or 0.0 for rung in table.rows)
+    return table.with_column(Column("energy", lambda rung: bar(rung.energy_mj, most_mj) if rung.energy_mj else ""))
 
 
-def _accuracy(row: Json) -> str:
-    if row.get("accuracy_record"):
-        return row["accuracy_record"]["text"]
-    return "" if row["accuracy"] is None else f"{row['accuracy']:.1%}"
+def _by_class(evaluation: EvaluationView) -> RenderableType:
+    title = f"Version {evaluation.version} by class, on the validation pictures of the devices that run it:"
+    table = class_table([ClassAccuracy(**dict(each)) for each in evaluation.classes])
+    return Group(shown(title), *(shown(f"  {line}") for line in findings(evaluation)), table)
 
 
-def _model_table(answer: list[Json], heading: str) -> RenderableType:
-    columns: Columns = {
-        "version": "version",
-        heading: lambda row: row.get("name") or row["precision"],
-        "size": lambda row: size(row["model_bytes"]),
-        "accuracy": _accuracy,
-        "pictures checked": "pictures",
-        "digest": lambda row: "withheld" if row.get("is_withheld") else row["digest"][:16],
-    }
-    table = table_of((model | export for model in answer for export in model["exports"]), columns)
-    evaluated = [model["evaluation"] for model in answer if model.get("evaluation")]
-    return Group(table, *(_by_class(evaluated[0]) if evaluated else []))
-
-
-def _by_class(evaluation: Json) -> list[RenderableType]:
-    rows = [ClassAccuracy(*(each[field.name] for field in fields(ClassAccuracy))) for each in evaluation["classes"]]
-    title = f"Version {evaluation['version']} by class, on the validation pictures of the devices that run it:"
-    return [shown(title), *findings(evaluation), class_table(rows)]
-
-
-def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None:
+def download_newest(client: Client, model: ModelView, folder: Path) -> None:
     """Save a version's ONNX files and, unless it is a lower rung, its weights for `bitfleet model build`."""
     from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
     from bitfleet.protocol.model.precision import Precision
     from bitfleet.protocol.model.rungs import parse_rung
     from bitfleet.protocol.operators.mending import mended
 
-    exports = {parse_rung(made["precision"]): made["digest"] for made in model["exports"]}
-    files = {f"model-{int(model['version'])}-{precision}.onnx": digest for precision, digest in exports.items()}
+    exports = {parse_rung(made.precision): made.digest for made in model.exports}
+    files = {f"model-{model.version}-{precision}.onnx": digest for precision, digest in exports.items()}
     make_output_folder(folder)
     for name, digest in files.items():
         _write(folder / name, mended(client.blob(digest)))
-    if model.get("rung"):
+    if model.rung:
         return
-    weights = GlobalModel.from_bytes(client.blob(model["digest"]))
+    weights = GlobalModel.from_bytes(client.blob(model.digest))
     trained = [Precision.parse(name) for name in sorted(weights.profiles)]
     if trained:
-        _write(folder / f"weights-{model['version']}.bf", base_payload(weights, trained, "fp32", seed=0))
+        _write(folder / f"weights-{model.version}.bf", base_payload(weights, trained, "fp32", seed=0))
 
 
 def _write(path: Path, data: bytes) -> None:
@@ -148,7 +128,7 @@ def _write(path: Path, data: bytes) -> None:
 def restore(
     version: Annotated[int, typer.Argument(help=f"The version to roll back to; '{spell('model list')}' lists them.")],
     server: Server,
-    job: JobOption = "main",
+    job: JobOption = MAIN,
 ) -> None:
     """Roll back: make an older version of the model the current one.
 
@@ -157,20 +137,13 @@ def restore(
 
     [bold]bitfleet model restore 7[/bold]
     """
-    answer = server.post(query(f"/models/{version}/restore", job=job))
-    if answer.get("aborted"):
-        say(f"round {answer['aborted']} was running and is aborted")
-    if answer.get("is_pending"):
-        say(f"the layers of version {version} are restored; devices get them with a classifier of today's pictures")
-    elif answer.get("is_solved"):
-        say(f"the layers of version {version} are in use already, and the classifier always has today's pictures")
-    else:
-        say(f"version {version} is the current model again, as version {answer['round']}; devices fetch it now")
+    answer = parse(RestoreAnswer, server.post(query(f"/models/{version}/restore", job=job)))
+    report(outcomes.restored(version, answer))
 
 
 def reset(
     server: Server,
-    job: JobOption = "main",
+    job: JobOption = MAIN,
     rung: Annotated[str | None, typer.Option(metavar="NAME", help="Only this rung, and those made from it.")] = None,
     yes: YesOption = False,
 ) -> None:
@@ -183,11 +156,8 @@ def reset(
     """
     confirm_irreversible(f"Discard the fine-tuning of {rung or 'all rungs'}?", yes=yes)
     path = "/models/reset" if rung is None else f"/ladder/{quote(rung, safe='')}/reset"
-    if rungs := server.post(query(path, job=job))["rungs"]:
-        names = ", ".join(map(fleet_rung_namer(server, job), rungs))
-        say(f"{names}: devices get the pretrained network as soon as they have sent sums for it")
-    else:
-        say(f"{rung} has no fine-tuned layers of its own" if rung else "no fine-tuned layers are in use")
+    answer = parse(ResetAnswer, server.post(query(path, job=job)))
+    report(outcomes.model_reset(answer, rung, fleet_rung_namer(server, job)))
 
 
 def request(
@@ -196,7 +166,7 @@ def request(
     *,
     train: Annotated[bool, typer.Option("--train", help="Also fine-tune it on the devices' pictures.")] = False,
     cancel: Annotated[bool, typer.Option("--cancel", help="Cancel an earlier request.")] = False,
-    job: JobOption = "main",
+    job: JobOption = MAIN,
 ) -> None:
     """Make a rung and keep it up to date, even if no device needs it.
 
@@ -209,28 +179,24 @@ def request(
         server.delete(path)
         say(f"{rung} is no longer requested")
         return
-    answer = server.put(path, {"train": train})
-    name = fleet_rung_namer(server, job)(answer["rung"])
+    answer = TypeAdapter(RungActivity).validate_python(server.put(path, {"train": train}))
+    name = fleet_rung_namer(server, job)(answer.rung)
     say(f"{name} is requested{' with fine-tuning' if train else ''}; '{spell('status')}' shows its progress")
-    if not answer["is_busy"]:
-        say(answer["text"])
+    if not answer.is_busy:
+        say(answer.text)
 
 
-def undo(server: Server, job: JobOption = "main") -> None:
+def undo(server: Server, job: JobOption = MAIN) -> None:
     """Undo a fall in accuracy: roll back, and quarantine the suspected devices.
 
     'bitfleet status' shows which version and which devices that would be.
     """
-    answer = server.post(query("/accuracy/undo", job=job))
-    if answer["restored"] is not None:
-        say(f"version {answer['restored']} is the current model again, as version {answer['version']}")
-    for device in answer["quarantined"]:
-        say(f"{device} is in quarantine; the next version is made without it")
+    report(outcomes.fall_undone(parse(UndoAnswer, server.post(query("/accuracy/undo", job=job)))))
 
 
 def accept(
     server: Server,
-    job: JobOption = "main",
+    job: JobOption = MAIN,
     device: Annotated[
         str | None, typer.Option(help="Accept the labels of this device or leaf aggregator, which 'status' names.")
     ] = None,
@@ -241,10 +207,10 @@ def accept(
     """
     if device is None:
         server.post(query("/accuracy/accept", job=job))
-        say("accepted: new versions are no longer compared with those from before the drop")
+        report(outcomes.fall_accepted())
     else:
         server.post(query(f"/labels/{quote(id_of(server, device), '')}/accept", job=job))
-        say(f"accepted: the fleet learns from the labels of {device}")
+        report(outcomes.labels_accepted(device))
 
 
 def classes(
@@ -268,7 +234,7 @@ def classes(
     remove: Annotated[
         str | None, typer.Option("--remove", metavar="CLASS", help="Stop learning a class; --new undoes this.")
     ] = None,
-    job: JobOption = "main",
+    job: JobOption = MAIN,
     server: Server,
     as_json: JsonOption = False,
 ) -> None:
@@ -291,25 +257,25 @@ def classes(
     if remove:
         server.put(path, {"name": remove, "remove": True})
     if confirm and not names:
-        names = server.get(path)["names"]
+        names = server.read(ClassesView, path).names
         if not names:
             raise ClientError("the classes are not known yet: expected their names")
     if names:
         server.put(path, {"names": names})
-    show(server.get(path), _class_list, as_json=as_json)
+    show(server.get(path), ClassesView, _class_list, as_json=as_json)
 
 
-def _class_list(answer: Json) -> RenderableType:
-    table = Table("position", "class", "pictures")
-    for each in answer["classes"]:
-        pictures = "" if each["pictures"] is None else f"{each['pictures']:,}"
-        table.add_row(str(each["position"]), each["name"], pictures)
-    questions = [shown(question) for question in answer["questions"]]
-    if answer["names"]:
+def _class_list(answer: ClassesView) -> RenderableType:
+    table = terminal.Table("position", "class", "pictures")
+    for each in answer.classes:
+        pictures = "" if each.pictures is None else f"{each.pictures:,}"
+        table.add_row(str(each.position), each.name, pictures)
+    questions = [shown(question) for question in answer.questions]
+    if answer.names:
         return Group(table, *questions)
     if not questions:
         questions = [shown("no device has named its classes yet")]
-    if not answer["grows"]:
+    if not answer.grows:
         how = f"To name them, in the order of the network's outputs: {spell('classes NAME NAME')} …"
         questions.append(shown(how))
     return Group(*questions)

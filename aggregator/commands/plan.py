@@ -9,11 +9,12 @@ from statistics import median
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
-from rich.console import Group, RenderableType
+from rich.console import Group
 
-from bitfleet.aggregator.api.client import Client
-from bitfleet.aggregator.api.views import Json
-from bitfleet.aggregator.commands.console import JsonOption, client, query, show
+from bitfleet.aggregator.api.client import Client, parse, query
+from bitfleet.aggregator.api.views.fleet import StatusView
+from bitfleet.aggregator.api.views.rounds import RoundView
+from bitfleet.aggregator.commands.console import MAIN, JsonOption, client, display, print_json
 from bitfleet.common.number_formats import size
 from bitfleet.common.terminal import Table, shown
 from bitfleet.common.text_files import text_of
@@ -58,7 +59,7 @@ def plan(
         Path | None,
         typer.Option(help="Use the network, devices, pace and update size of the fleet running in this state folder."),
     ] = None,
-    job: Annotated[str, typer.Option(help="The job to use from --config or --state.")] = "main",
+    job: Annotated[str, typer.Option(help="The job to use from --config or --state.")] = MAIN,
     as_json: JsonOption = False,
 ) -> None:
     """Estimate how many machines, bytes and joules a fleet needs, from measured costs.
@@ -87,14 +88,15 @@ def plan(
         usual = Job(DEFAULT_ARCHITECTURE, classifier="solved")
         fleet = PlannedFleet.of_job(devices, asked or most_asked(devices), hours or 1.0, usual, update_bytes)
     needs = needs_of(fleet)
-    answer = {"fleet": asdict(fleet), "needs": asdict(needs), "costs": [asdict(cost) for cost in fleet.costs]}
-    show(answer, lambda _: table(fleet, needs), as_json=as_json)
+    if as_json:
+        print_json({"fleet": asdict(fleet), "needs": asdict(needs), "costs": [asdict(cost) for cost in fleet.costs]})
+    else:
+        display(table(fleet, needs))
 
 
 def _settings(file: Path | None, state: Path | None, name: str, architecture: str | None) -> "Job":
     from bitfleet.aggregator import config as settings
     from bitfleet.aggregator.server import starting
-    from bitfleet.aggregator.storage.tables import MAIN
 
     config = settings.from_table(starting.recall_table(file, os.environ, state))
     jobs = {MAIN: config.job} | {other: each.job for other, each in config.jobs.items()}
@@ -107,10 +109,10 @@ def _settings(file: Path | None, state: Path | None, name: str, architecture: st
 
 
 def _measure(server: Client, job: str) -> _Measured:
-    rounds = server.get(query("/rounds", job=job, newest_first="true", limit=RECENT))
-    gaps_s = [abs(later["opened_at"] - earlier["opened_at"]) for later, earlier in pairwise(rounds)]
-    sizes = [row["update_bytes"] / row["tasks"]["accepted"] for row in rounds if row["tasks"].get("accepted")]
-    devices = server.get(query("/status", job=job, brief="true"))["devices"]
+    rounds = [parse(RoundView, row) for row in server.get(query("/rounds", job=job, newest_first="true", limit=RECENT))]
+    gaps_s = [abs(later.opened_at - earlier.opened_at) for later, earlier in pairwise(rounds)]
+    sizes = [row.update_bytes / accepted for row in rounds if (accepted := row.tasks.get("accepted"))]
+    devices = server.read(StatusView, query("/status", job=job, brief="true")).devices
     return _Measured(devices, median(gaps_s or [0]) / 3600, round(median(sizes or [0])))
 
 
@@ -133,13 +135,12 @@ def mixed(
 
     network, losses, activation_bits = widths.read(text_of(sensitivities.read_bytes()))
     found = widths.plan(network, losses, activation_bits=activation_bits, weight_bytes=weight_bytes, bops=bops)
-    show(asdict(found), _bits_table, as_json=as_json)
-
-
-def _bits_table(answer: Json) -> RenderableType:
+    if as_json:
+        print_json(asdict(found))
+        return
     table = Table("layer", "bits")
-    for name, bits in answer["bits"].items():
+    for name, bits in found.bits.items():
         table.add_row(name, str(bits))
-    proven = "optimal within the limits" if answer["proven"] else "the best found in time"
-    taken = f"{size(round(answer['weight_bytes']))} of weights, {answer['bops']:.3g} bit operations"
-    return Group(table, shown(f"loss {answer['loss']:.3g} with {taken}: {proven}"))
+    proven = "optimal within the limits" if found.proven else "the best found in time"
+    taken = f"{size(round(found.weight_bytes))} of weights, {found.bops:.3g} bit operations"
+    display(Group(table, shown(f"loss {found.loss:.3g} with {taken}: {proven}")))

@@ -1,21 +1,36 @@
-"""Commands that control access: users, join tokens and the approval of devices."""
+"""Commands that control access: users, join tokens, the approval of devices, and the audit log."""
 
 import json
 import sys
-from typing import Annotated
+from datetime import datetime, timedelta
+from itertools import islice
+from typing import Annotated, Final
 from urllib.parse import quote
 
 import typer
 
-from bitfleet.aggregator.api.views import Columns
-from bitfleet.aggregator.api.views.members import APPLICANTS, TOKENS, USERS
-from bitfleet.aggregator.commands.console import DeviceArgument, JsonOption, Server, show
+from bitfleet.aggregator.api.client import parse, query
+from bitfleet.aggregator.api.views import outcomes
+from bitfleet.aggregator.api.views.audit import ACTIONS, AuditView, Only, audit_as_csv, audit_table
+from bitfleet.aggregator.api.views.members import (
+    ApplicantView,
+    TokenAnswer,
+    TokenView,
+    UserView,
+    applicant_table,
+    token_table,
+    user_table,
+)
+from bitfleet.aggregator.commands.console import DeviceArgument, JsonOption, Server, id_of, report, show_list
 from bitfleet.aggregator.commands.invitation import invitation
 from bitfleet.aggregator.commands.option_groups import with_groups
 from bitfleet.aggregator.roles import Role
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import say
 
+ENTRIES_SHOWN: Final = 50
+LARGEST_PAGE: Final = 1000
+DAY: Final = ["%Y-%m-%d"]
 UserArgument = Annotated[str, typer.Argument(help="Name of the user.")]
 
 
@@ -34,18 +49,18 @@ def add(
 
     [bold]bitfleet service user add grace --role operator[/bold]
     """
-    print(server.post("/users", {"name": name, "role": role})["token"])
+    print(parse(TokenAnswer, server.post("/users", {"name": name, "role": role})).token)
 
 
 def users(server: Server, as_json: JsonOption = False) -> None:
     """List the users that have a token."""
-    show(server.get("/users"), USERS, as_json=as_json)
+    show_list(server.get("/users"), UserView, user_table, as_json=as_json)
 
 
 def remove(name: UserArgument, server: Server) -> None:
     """Revoke a user's token."""
     server.delete(f"/users/{quote(name, '')}")
-    say(f"the token of {name} is no longer valid")
+    report(outcomes.user_removed(name))
 
 
 user = typer.Typer(no_args_is_help=True, help="Give people and programs tokens for the HTTP API, and revoke them.")
@@ -55,8 +70,7 @@ for command in (add, users, remove):
 
 def applicants(server: Server, as_json: JsonOption = False) -> None:
     """List devices waiting for approval (approve = "manual"), with the fingerprints of their keys."""
-    columns: Columns = {**APPLICANTS, "": lambda row: "rejected" if row["rejected"] else "pending"}
-    show(server.get("/applicants"), columns, as_json=as_json)
+    show_list(server.get("/applicants"), ApplicantView, applicant_table, as_json=as_json)
 
 
 def approve(device: DeviceArgument, server: Server) -> None:
@@ -65,13 +79,13 @@ def approve(device: DeviceArgument, server: Server) -> None:
     [bold]bitfleet device approve pi-07[/bold]
     """
     server.post(f"/applicants/{quote(device, '')}/approve")
-    say(f"{device} is a member of the fleet")
+    report(outcomes.approved(device))
 
 
 def reject(device: DeviceArgument, server: Server) -> None:
     """Reject a pending device."""
     server.post(f"/applicants/{quote(device, '')}/reject")
-    say(f"{device} is rejected")
+    report(outcomes.rejected(device))
 
 
 def token(
@@ -94,15 +108,67 @@ def token(
     """
     if revoke is not None:
         server.delete(f"/tokens/{quote(revoke, '')}")
-        say(f"token {revoke} is revoked")
+        report(outcomes.token_revoked(revoke))
         return
-    answer = server.post("/tokens", {"uses": uses, "ttl_s": ttl, "note": note, "group": group})
-    print(json.dumps(answer) if as_json else answer["token"])
+    secret = server.join_token(uses=uses, ttl_s=ttl, note=note, group=group)
+    print(json.dumps({"token": secret}) if as_json else secret)
     if sys.stdout.isatty() and not as_json:
-        for line in ("On the device, run:", *invitation(server, answer["token"])):
+        for line in ("On the device, run:", *invitation(server, secret)):
             say(line, stderr=True)
 
 
 def tokens(server: Server, as_json: JsonOption = False) -> None:
     """List valid join tokens with their remaining uses and expiry. Their secrets are not shown."""
-    show(server.get("/tokens"), TOKENS, as_json=as_json)
+    show_list(server.get("/tokens"), TokenView, token_table, as_json=as_json)
+
+
+# --- the audit log ---
+
+
+def audit(
+    *,
+    last: Annotated[
+        int | None, typer.Option(help="Number of entries.", min=1, show_default=f"{ENTRIES_SHOWN}; all with --csv")
+    ] = None,
+    who: Annotated[str, typer.Option(help="Only what this user or device did.")] = "",
+    device: Annotated[str, typer.Option(help="Only entries about this device.")] = "",
+    action: Annotated[str, typer.Option(help="Only this action, such as set_budget or sign_in.")] = "",
+    only: Annotated[
+        Only | None,
+        typer.Option(help="Only what people did, what devices did, or what was rejected."),
+    ] = None,
+    since: Annotated[datetime | None, typer.Option(help="First day.", formats=DAY, metavar="YYYY-MM-DD")] = None,
+    until: Annotated[datetime | None, typer.Option(help="Last day.", formats=DAY, metavar="YYYY-MM-DD")] = None,
+    csv: Annotated[bool, typer.Option("--csv", help="Print CSV for spreadsheets.")] = False,
+    server: Server,
+    as_json: JsonOption = False,
+) -> None:
+    """Show who did what, newest first.
+
+    [bold]bitfleet service audit --who grace --since 2026-11-01[/bold]
+
+    [bold]bitfleet service audit --device pi-kitchen --csv[/bold]
+    """
+    if csv and as_json:
+        raise typer.BadParameter("give either --csv or --json")
+    if action and action not in ACTIONS:
+        raise typer.BadParameter(f"--action {action}: expected one of {', '.join(ACTIONS)}")
+    most = min(last or (sys.maxsize if csv else ENTRIES_SHOWN), sys.maxsize)
+    days = {"since": since and _midnight(since), "until": until and _midnight(until, days_later=1)}
+    wanted = {"who": who, "device": device and id_of(server, device), "action": action, "only": only, **days}
+    entries = list(
+        islice(server.rows(query("/audit", newest_first="true", limit=min(most, LARGEST_PAGE), **wanted)), most)
+    )
+    if csv:
+        sys.stdout.buffer.write(audit_as_csv(parse(AuditView, entry) for entry in entries))
+    elif entries or as_json:
+        show_list(entries, AuditView, audit_table, as_json=as_json)
+    else:
+        say("No matching entry.")
+
+
+def _midnight(day: datetime, days_later: int = 0) -> float:
+    try:
+        return (day + timedelta(days_later)).timestamp()
+    except (OverflowError, ValueError) as error:
+        raise typer.BadParameter(f"the date {day.date()} is out of range") from error

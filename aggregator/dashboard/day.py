@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from bitfleet.aggregator.api.views.energy import DayView, PartView, day_joules
+from bitfleet.aggregator.api.views.energy import DayView, PartView, day_figure
 from bitfleet.aggregator.dashboard.parts import Column, box, say, table
 from bitfleet.aggregator.dashboard.words import NOTHING
 
@@ -64,4 +64,4 @@ def _title(row: _Row) -> None:
 
 
 def _joules(joules: float | None, source: str = "") -> str:
-    return NOTHING if joules is None else f"{day_joules(joules, source)} J"
+    return NOTHING if joules is None else f"{day_figure(joules, source)} J"

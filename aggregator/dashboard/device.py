@@ -13,13 +13,13 @@ from bitfleet.aggregator.api.queries.devices import device_detail, group_names
 from bitfleet.aggregator.api.queries.ladder import ladder_view
 from bitfleet.aggregator.api.queries.models import newest_version
 from bitfleet.aggregator.api.views.devices import DeviceDetail, Receipt, limit_j, running
-from bitfleet.aggregator.api.views.energy import DayView, RungDayView, day_joules, used
-from bitfleet.aggregator.api.views.explanation import choice_heading, expected_accuracies, short_accuracies
+from bitfleet.aggregator.api.views.energy import used
+from bitfleet.aggregator.api.views.explanation import alternative_table, rung_table
 from bitfleet.aggregator.api.views.members import DeviceAgentView
 from bitfleet.aggregator.api.views.models import LadderView, model_title, not_offered
 from bitfleet.aggregator.dashboard import dialogs, ladder, words
 from bitfleet.aggregator.dashboard.day import show_day
-from bitfleet.aggregator.dashboard.devices import budget, runs
+from bitfleet.aggregator.dashboard.devices import budget
 from bitfleet.aggregator.dashboard.forms import offer
 from bitfleet.aggregator.dashboard.frame import Page
 from bitfleet.aggregator.dashboard.gain import show_gain
@@ -36,6 +36,7 @@ from bitfleet.aggregator.dashboard.parts import (
     heading,
     link,
     say,
+    shared,
     small,
     table,
     when,
@@ -46,7 +47,7 @@ from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.health.problem import WORDINGS
 from bitfleet.aggregator.members.rollout import RolloutState
 from bitfleet.aggregator.models import forgotten
-from bitfleet.aggregator.planner.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
+from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.planner.rungs.advice import describe_savings
 from bitfleet.aggregator.planner.rungs.measurements import described
 from bitfleet.aggregator.planner.selection import ENERGY
@@ -273,10 +274,10 @@ def _model(view: View) -> None:
         say("none yet")
         return
     if view.device.model:
-        say(f"{model_title(view.device.model.model_dump())}, ")
+        say(f"{model_title(view.device.model)}, ")
     link(f"version {version}", f"/models?version={version}&job={view.device.job}")
     if view.device.moving_to:
-        say(f" at {running(view.device.model_dump(), view.ladder.named)}")
+        say(f" at {running(view.device, view.ladder.named)}")
     if view.file:
         say(" · ")
         download(version, view.file.precision, view.file.digest)
@@ -331,17 +332,16 @@ def _by(device: DeviceDetail) -> str:
 
 def _precision(context: PageContext, view: View) -> None:
     device = view.device
-    choice = DeviceChoice.view(device.decision)
     named = view.ladder.named
     title = f"Why {words.bits_and_pixels(device.precision)}?" if device.precision else "How many bits?"
     with card(title, named(device.precision), f"{'w6' if device.day else 'w12'} flush") as element:
         element.key = "precision"
         reason = device.reason or "No precision yet. One is chosen when the next round starts."
-        say(f"It runs {running(device.model_dump(), named)}: {reason}." if device.precision else reason, "inset", "p")
+        say(f"It runs {running(device, named)}: {reason}." if device.precision else reason, "inset", "p")
         for note in filter(None, (*device.notes, device.network_advice)):
             say(note, "inset", "p")
         if device.day:
-            _rungs(view, device.day, choice)
+            _rungs(view)
         if view.ladder.rungs:
             known = [rung.name for rung in view.ladder.rungs]
             question = dialogs.set_rung(device.id, device.fixed_rung and named(device.fixed_rung), known)
@@ -349,17 +349,8 @@ def _precision(context: PageContext, view: View) -> None:
                 offer(context, "set_rung", "Change rung" if device.fixed_rung else "Fix a rung", question)
 
 
-def _rungs(view: View, day: DayView, choice: DeviceChoice) -> None:
-    device = view.device
-    accuracies = short_accuracies(choice, {rung: each.model_dump() for rung, each in device.rung_accuracies.items()})
-    accuracies |= {name: words.percent(accuracy) for name, accuracy in view.accuracies.items()}
-    columns: list[Column[RungDayView]] = [
-        Column(choice_heading(choice).capitalize(), lambda rung: runs(view.ladder.named(rung.precision))),
-        Column("Accuracy", lambda rung: accuracies.get(rung.precision, NOTHING), number=True),
-        Column("A day", lambda rung: f"{day_joules(rung.planned_j, rung.source)} J", number=True),
-        Column("State", lambda rung: small(rung.state), wide=True),
-    ]
-    table(day.rungs, columns, [rung.precision for rung in day.rungs].index(device.precision))
+def _rungs(view: View) -> None:
+    table(rung_table(view.device).rows, shared(rung_table(view.device)))
 
 
 def _comparison(view: View) -> None:
@@ -387,31 +378,7 @@ def _comparison(view: View) -> None:
 
 
 def _options(view: View, choice: DeviceChoice) -> None:
-    needs = choice.alternatives
-    chosen = next((place for place, need in enumerate(needs) if need.precision == view.device.precision), None)
-    accuracies = view.accuracies
-    expected = expected_accuracies(
-        choice, {rung: record.model_dump() for rung, record in view.device.rung_accuracies.items()}
-    )
-
-    def accuracy(need: Alternative) -> str:
-        """Format the newest model's accuracy at this precision, or else the expected accuracy."""
-        if need.precision in accuracies:
-            return words.percent(accuracies[need.precision])
-        return expected.get(need.precision, NOTHING)
-
-    columns: list[Column[Alternative]] = [
-        Column("Weights", lambda need: runs(view.ladder.named(need.precision))),
-        Column("Accuracy", accuracy, number=True),
-        Column("Network", lambda need: f"{words.joules(need.energy_mj)}, {need.source}", number=True),
-        Column("Reading", lambda need: words.joules(need.reading_mj) if need.reading_mj else NOTHING, number=True),
-        Column("Latency", lambda need: f"{need.latency_ms:.3g} ms" if need.latency_ms else NOTHING, number=True),
-        Column("Memory", lambda need: words.size(need.memory_bytes) if need.memory_bytes else NOTHING, number=True),
-        Column("Exceeds", lambda need: ", ".join(need.exceeds) or NOTHING, wide=True),
-    ]
-    if any(need.download_bytes is not None for need in needs):
-        columns.insert(-1, Column("Traffic per month", lambda need: words.size(need.download_bytes or 0), number=True))
-    table(needs, columns, chosen)
+    table(choice.alternatives, shared(alternative_table(view.device)))
 
 
 def _causes(causes: list[Cause]) -> None:

@@ -16,7 +16,7 @@ from bitfleet.aggregator.api.queries.fleet import leaf_views
 from bitfleet.aggregator.api.queries.members import applicant_views, token_views
 from bitfleet.aggregator.api.queries.models import weight_bits
 from bitfleet.aggregator.api.views.devices import DeviceView
-from bitfleet.aggregator.api.views.members import APPLICANTS, TOKENS, ApplicantView, TokenView
+from bitfleet.aggregator.api.views.members import ApplicantView, TokenView, applicant_table, token_table
 from bitfleet.aggregator.api.views.models import rung_namer
 from bitfleet.aggregator.dashboard import card_dialog, dialogs, words
 from bitfleet.aggregator.dashboard.forms import Question, offer
@@ -234,7 +234,7 @@ def _applicants(context: PageContext, applicants: list[ApplicantView]) -> None:
 
     waiting = [row for row in applicants if not row.rejected]
     with card("Waiting for approval", str(len(waiting)), "flush"):
-        table(applicants, [*shared(APPLICANTS), Column("", answers, number=True)])
+        table(applicants, [*shared(applicant_table(applicants)), Column("", answers, number=True)])
 
 
 def _tokens(context: PageContext, tokens: list[TokenView]) -> None:
@@ -242,7 +242,7 @@ def _tokens(context: PageContext, tokens: list[TokenView]) -> None:
         offer(context, "revoke_token", "Revoke", dialogs.revoke_token(token.name), "bare")
 
     with card("Valid join tokens", classes="flush"):
-        table(tokens, [*shared(TOKENS), Column("", revoke, number=True)])
+        table(tokens, [*shared(token_table(tokens)), Column("", revoke, number=True)])
 
 
 def check_box(context: PageContext, device: str) -> None:

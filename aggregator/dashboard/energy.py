@@ -154,8 +154,8 @@ def _last_day(account: AccountView) -> None:
     rows["Budget"] = account.budget
     if account.budget_used is not None:
         rows["Used"] = partial(_used, account)
-    rows["Charge"] = charge(account.charge_percent, is_charging=account.is_charging)
-    rows["Battery lasts"] = battery_life(account.days_left, account.battery_days)
+    rows["Charge"] = charge(account)
+    rows["Battery lasts"] = battery_life(account)
     with card("Where did the energy go in the last 24 hours?", f"{words.joules(1e3 * account.total_j)} with idle"):
         facts({name: text for name, text in rows.items() if text}, two=True)
         if account.budget_used is not None:
@@ -168,8 +168,8 @@ def _budgets(context: PageContext, accounts: Sequence[AccountView]) -> None:
         Column("Device", lambda row: choice(row.device, {**context.query, "device": row.device})),
         Column("Budget", lambda row: row.budget),
         Column("Used", _used),
-        Column("Charge", lambda row: charge(row.charge_percent, is_charging=row.is_charging) or words.NOTHING),
-        Column("Battery lasts", lambda row: battery_life(row.days_left, row.battery_days) or words.NOTHING),
+        Column("Charge", lambda row: charge(row) or words.NOTHING),
+        Column("Battery lasts", lambda row: battery_life(row) or words.NOTHING),
     ]
     with card("Do budgets and batteries hold?", classes="flush"):
         table(accounts[:shown], cells)

@@ -79,7 +79,7 @@ def chart(found: LadderView) -> None:
 
 def show(rows: Sequence[Row], query: Mapping[str, str], version: int, ladder: LadderView) -> None:
     """List the rungs. The row of `version` is highlighted, and a rung's name opens its details."""
-    unused = [row.rung.name for row in rows if is_unused(row.rung.model_dump()) and not row.devices]
+    unused = [row.rung.name for row in rows if is_unused(row.rung) and not row.devices]
     rows = [row for row in rows if row.rung.name not in unused]
 
     def name(row: Row) -> None:

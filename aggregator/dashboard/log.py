@@ -99,7 +99,7 @@ def _entries(context: PageContext, view: Rows[AuditView]) -> None:
 
 def _what(row: AuditView) -> None:
     with box("named", "span"):
-        say(describe_entry(row.model_dump()))
+        say(describe_entry(row))
         if row.outcome.startswith(INCOMPLETE):
             badge("refused", INCOMPLETE)
         elif row.outcome != DONE:

@@ -148,7 +148,7 @@ def _models(view: View) -> None:
 def _model(model: RunningModel) -> None:
     record = model.accuracy_record
     with box(key=model.rung):
-        link(model_title(model.model_dump()), f"/models?version={model.version}", "stat-label")
+        link(model_title(model), f"/models?version={model.version}", "stat-label")
         say(record.figure if record else "Not measured yet", "stat-value", "div")
         if record:
             say(record.text.removeprefix(record.figure).strip(", "), "soft small", "div")

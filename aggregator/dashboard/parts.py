@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlencode
 
 from bitfleet.aggregator.api.client import API
-from bitfleet.aggregator.api.views import LONG, Columns, Json, Time, cell_of
+from bitfleet.aggregator.api.views import Table
 from bitfleet.aggregator.dashboard.virtual_dom import Node
 from bitfleet.protocol.text import printable
 
@@ -178,18 +178,13 @@ class Column(Generic[Row]):
     sort: str = ""
 
 
-def shared(columns: Columns) -> list[Column[Any]]:
-    """Convert columns that the command line shows too (`aggregator.api.columns`)."""
+def shared(common: Table[Any]) -> list[Column[Any]]:
+    """Convert the columns of a table that the command line shows too."""
+    return [Column(each.title.capitalize(), partial(_text_of, each.cell), wide=each.is_wide) for each in common.filled]
 
-    def cell(column: str | Callable[[Json], object], row: object) -> object:
-        value = cell_of(vars(row), column)
-        if not isinstance(value, Time):
-            return str(value) or NOTHING
-        if value.future:
-            say("in ")
-        return when(value.second, "until" if value.future else "ago")
 
-    return [Column(title.capitalize(), partial(cell, each), wide=title in LONG) for title, each in columns.items()]
+def _text_of(cell: Callable[[Any], object], row: object) -> str:
+    return str(cell(row)) or NOTHING
 
 
 def table(

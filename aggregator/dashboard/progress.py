@@ -1,7 +1,5 @@
 """The overview's "Now" card."""
 
-from dataclasses import asdict
-
 from bitfleet.aggregator.api.views.fleet import Progress, outlook
 from bitfleet.aggregator.api.views.models import LadderView
 from bitfleet.aggregator.dashboard.parts import bar, card, disclosure, say
@@ -13,7 +11,7 @@ def show(progress: Progress, activity: str, ladder: LadderView) -> None:
         activity,
         *(rung.activity.text for rung in ladder.rungs if rung.activity and rung.activity.code is not Why.UNUSED),
     ]
-    summary = outlook(asdict(progress)) or activity
+    summary = outlook(progress) or activity
     with card(classes="w12") as element:
         element.key = "now"
         say("Now", "stat-label", "div")

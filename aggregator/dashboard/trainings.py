@@ -24,9 +24,9 @@ def show(found: Sequence[TrainingView], query: Mapping[str, str], named: RungNam
     if not found:
         return
     by_key = {"": found[0]} | {str(each.rounds[0]): each for each in found[1:]}
-    titles = {key: training_title(each.model_dump(), named) for key, each in by_key.items()}
+    titles = {key: training_title(each, named) for key, each in by_key.items()}
     chosen = by_key.get(query.get("training", ""), found[0])
-    plain = chosen.model_dump()
+    plain = chosen
     with card("What did fine-tuning gain?", titles[""] if len(found) == 1 else ""), box("stack"):
         if len(found) > 1:
             tabs("Fine-tuning runs", titles, query, "training")

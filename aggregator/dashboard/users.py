@@ -3,7 +3,7 @@
 from typing import Final
 
 from bitfleet.aggregator.api.queries.members import user_views
-from bitfleet.aggregator.api.views.members import USERS, UserView
+from bitfleet.aggregator.api.views.members import UserView, user_table
 from bitfleet.aggregator.dashboard import dialogs
 from bitfleet.aggregator.dashboard.forms import offer, only_for
 from bitfleet.aggregator.dashboard.frame import Page
@@ -28,7 +28,7 @@ def show(context: PageContext, users: list[UserView]) -> None:
             offer(context, "remove_user", "Remove", dialogs.remove_user(user.name), "danger")
 
         with card(classes="flush"):
-            table(users, [*shared(USERS), Column("", remove, number=True)])
+            table(users, [*shared(user_table(users)), Column("", remove, number=True)])
     else:
         empty("No users yet", "You are signed in with the administrator's token. Give everyone else their own token.")
 

@@ -18,10 +18,10 @@ from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.ports import EVERY_ADDRESS
 from bitfleet.aggregator.storage import audit
+from bitfleet.aggregator.storage.state_dir import CERTIFICATES
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Certificate, Device
 from bitfleet.aggregator.transport.certificates import (
-    CERTIFICATES,
     Authority,
     Keyring,
     RequestRefused,

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from bitfleet.aggregator.storage.state_dir import SecretError, read_or_create
+from bitfleet.aggregator.storage.state_dir import AUTHORITY, SecretError, read_or_create
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.protocol.wire.envelope import AGGREGATOR
 from bitfleet.protocol.wire.membership import fingerprint
@@ -31,7 +31,6 @@ from bitfleet.protocol.wire.membership import fingerprint
 # can learn the time.
 
 AUTHORITY_KEY: Final = "ca.key"
-AUTHORITY: Final = "ca.crt"
 AUTHORITY_YEARS: Final = 30
 SERVER_DAYS: Final = 730
 DEVICE_DAYS: Final = 90
@@ -256,8 +255,6 @@ PROBE: Final = "_probe"
 """The probe's client name, which is not a valid device id."""
 SERVER: Final = "server"
 REVOKED: Final = "revoked.pem"
-CERTIFICATES: Final = "tls"
-"""The folder's name in the state folder."""
 
 
 class Keyring:

@@ -3,10 +3,13 @@
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from bitfleet.aggregator.api.client import Client, find
-from bitfleet.aggregator.commands.console import device_path, query
+from bitfleet.aggregator.api.client import Client, find, query
+from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView
+from bitfleet.aggregator.api.views.fleet import StatusView
+from bitfleet.aggregator.api.views.models import ModelView
+from bitfleet.aggregator.commands.console import device_path
 from bitfleet.aggregator.storage.state_dir import likely_state_dir
 from bitfleet.errors import Error, as_error
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
@@ -54,14 +57,13 @@ class Fleet:
 
     def status(self, job: str = "main") -> Status:
         with as_error():
-            found = self._server.get(query("/status", job=job, brief="true"))
-        headline = found["headline"]
-        problems = tuple(problem["summary"] for problem in found["problems"])
-        return Status(headline["text"], not headline["severity"], found["model_version"], found["accuracy"], problems)
+            found = self._server.read(StatusView, query("/status", job=job, brief="true"))
+        problems = tuple(problem.summary for problem in found.problems)
+        return Status(found.headline.text, not found.headline.severity, found.model_version, found.accuracy, problems)
 
     def devices(self) -> list[Device]:
         with as_error():
-            return [_device(row) for row in self._server.every("/devices") if not row["revoked"]]
+            return [_device(row) for row in self._server.read_all(DeviceView, "/devices")]
 
     def set_budget(self, device: str, joules_per_day: float | str | None) -> None:
         """Limit a device's energy: joules a day, `"70Wh"` or `"500Wh for 7 days"`. None removes the limit."""
@@ -82,7 +84,7 @@ class Fleet:
     def join_token(self, *, uses: int = 1, hours: float = 1.0, group: str = "") -> str:
         """Create a token that lets devices join."""
         with as_error():
-            return str(self._server.post("/tokens", {"uses": uses, "ttl_s": 3600 * hours, "group": group})["token"])
+            return self._server.join_token(uses=uses, ttl_s=3600 * hours, group=group)
 
     def model(self, device: str) -> "Model":
         """Download the common file of a device's rung, without its own classifier. This also needs the extra `edge`."""
@@ -90,20 +92,20 @@ class Fleet:
         from bitfleet.model import _from_record  # noqa: PLC0415
 
         with as_error():
-            row = self._server.get(device_path(self._server, device))
-            if not row["model_version"]:
+            row = self._server.read(DeviceDetail, device_path(self._server, device))
+            if not row.model_version:
                 raise Error(f"device {device} runs no model yet")
-            version = self._server.get(query(f"/models/{row['model_version']}", job=row["job"]))
-            if version.get("is_withheld"):
-                raise Error(f"device {device} runs version {row['model_version']}, which a forgotten device has taught")
-            files = version["exports"]
+            version = self._server.read(ModelView, query(f"/models/{row.model_version}", job=row.job))
+            if version.is_withheld:
+                raise Error(f"device {device} runs version {row.model_version}, which a forgotten device has taught")
+            files = version.exports
             if not files:
-                raise Error(f"device {device} runs version {row['model_version']}, whose files are no longer kept")
-            runs = row.get("model_precision") or row["precision"]
-            file = next((each for each in files if each["precision"] == runs), files[0])
-            model = Model(self._server.blob(file["digest"]))
-        if version.get("accuracy_record"):
-            model.accuracy = _from_record(version["accuracy_record"])
+                raise Error(f"device {device} runs version {row.model_version}, whose files are no longer kept")
+            runs = row.model_precision or row.precision
+            file = next((each for each in files if each.precision == runs), files[0])
+            model = Model(self._server.blob(file.digest))
+        if version.accuracy_record:
+            model.accuracy = _from_record(version.accuracy_record.model_dump())
         return model
 
 
@@ -121,17 +123,17 @@ def connect(url: str | None = None, *, token: str | None = None, ca: str | os.Pa
         return Fleet(find(url, Path(environment.get("BITFLEET_STATE") or likely_state_dir()), environment))
 
 
-def _device(row: dict[str, Any]) -> Device:
+def _device(row: DeviceView) -> Device:
     return Device(
-        id=row["id"],
-        job=row["job"],
-        group=row["group"],
-        is_online=row["status"] != "offline",
-        pictures=row["samples"],
-        rung=row["precision"],
-        version=row["model_version"],
-        budget=row["limit_j_per_day"],
-        runs=row.get("model_precision", ""),
-        fixed_rung=row.get("fixed_rung", ""),
-        planned_j_per_day=row.get("planned_j_per_day"),
+        id=row.id,
+        job=row.job,
+        group=row.group,
+        is_online=row.status != "offline",
+        pictures=row.samples,
+        rung=row.precision,
+        version=row.model_version,
+        budget=row.limit_j_per_day,
+        runs=row.model_precision,
+        fixed_rung=row.fixed_rung,
+        planned_j_per_day=row.planned_j_per_day,
     )

@@ -12,7 +12,7 @@ from support.inputs.photographs import photographs
 import bitfleet
 from bitfleet.aggregator import config, health
 from bitfleet.aggregator.api.control import added_jobs
-from bitfleet.aggregator.commands.export_rung import stored_job
+from bitfleet.aggregator.api.queries.state_folder import stored_job
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.models import evaluation, versions
 from bitfleet.aggregator.planner.budgets import MODEL_MEMORY

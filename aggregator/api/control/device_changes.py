@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from math import isfinite
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from sqlalchemy import func, select
 
@@ -40,9 +40,6 @@ from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
 from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
-AUTO: Final = "auto"
-"""In place of a rung: the fleet chooses."""
-
 
 def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnswer:
     """What `apply` would return now. It only reads, so any thread may call it."""
@@ -54,7 +51,7 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
         session.expunge_all()  # changes to the rows now stay in memory
         match change:
             case SetBudget(action="set_budget"):
-                _set_budget(session, fleet, rows, _budget(change))
+                _set_budget(session, fleet, rows, change.budget)
             case SetRung():
                 _set_rung(session, fleet, rows, change.rung)
             case SetGroup():
@@ -89,7 +86,7 @@ def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], c
     before = _before(session, rows, change)
     match change:
         case SetBudget(action="set_budget"):
-            _offer(session, fleet, _set_budget(session, fleet, rows, _budget(change)))
+            _offer(session, fleet, _set_budget(session, fleet, rows, change.budget))
         case SetRung():
             _offer(session, fleet, _set_rung(session, fleet, rows, change.rung))
             for context, _ in _by_job(session, fleet, rows):
@@ -97,7 +94,7 @@ def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], c
                     context.has_new_scores = True
                     context.chosen_for = None
         case SetBudget():
-            _set_training_budget(session, fleet, rows, _budget(change))
+            _set_training_budget(session, fleet, rows, change.budget)
         case SetGroup():
             _set_group(session, fleet, rows, change.group)
         case _:
@@ -128,8 +125,6 @@ def check(fleet: FleetContext, ids: Sequence[str], change: Change) -> tuple[list
         rows = _affected(session, ids, change, is_brief=True)
         affected = [row.id for row in rows]
         warnings = list(_shortages(session, fleet, rows, change))
-    if isinstance(change, SetBudget):
-        _budget(change)
     if isinstance(change, SetRung):
         with fleet.store.reading() as session:
             for portion in devices.by_id_in_portions(session, affected):
@@ -162,20 +157,13 @@ def checked(change: Change) -> Change:
         case SetBudget(joules_per_day=float(joules)) if not (isfinite(joules) and joules >= 0):
             name = "budget" if change.action == "set_budget" else "training budget"
             raise CommandRefused(Fault.INVALID, f"{name} = {joules} J/day: expected 0 or more")
-        case SetRung(rung=str(typed)) if typed.strip().lower() == AUTO:
+        case SetBudget(action="set_training_budget", joules_per_day=str(typed)):
+            raise CommandRefused(Fault.CONFLICT, f"training budget = {typed!r}: expected joules a day")
+        case SetRung(is_automatic=True):
             return change.model_copy(update={"rung": None})
         case SetGroup():
             return change.model_copy(update={"group": display_names.checked(change.group, "group")})
     return change
-
-
-def _budget(change: SetBudget) -> Budget | None:
-    typed = change.joules_per_day
-    if not isinstance(typed, str):
-        return None if typed is None else Budget(joules=min(typed, MAINS_J_PER_DAY))
-    if change.action == "set_training_budget":
-        raise CommandRefused(Fault.CONFLICT, f"training budget = {typed!r}: expected joules a day")
-    return Budget.parse(typed)
 
 
 def not_members(names: Sequence[str], hint: str = "") -> CommandRefused:
@@ -217,11 +205,11 @@ def _removed(row: Device, change: Change, training_j: float | None) -> str:
     """Name the setting that a change takes from a device without putting another in its place."""
     match change:
         case SetBudget(action="set_budget"):
-            return _lost_limit("budget", row.override, budgets.budget_of(row), _budget(change))
+            return _lost_limit("budget", row.override, budgets.budget_of(row), change.budget)
         case SetBudget():
             by_operator = None if training_j is None else Budget(joules=training_j)
             own = Budget(joules=stated_training_j(row) or MAINS_J_PER_DAY)
-            return _lost_limit("training budget", by_operator, by_operator or own, _budget(change))
+            return _lost_limit("training budget", by_operator, by_operator or own, change.budget)
         case SetRung(rung=None) if row.fixed_rung:
             return f"fixed rung {row.fixed_rung}"
         case SetGroup(group="") if row.group:

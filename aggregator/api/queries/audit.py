@@ -142,22 +142,22 @@ def command_events(session: JobSession, wanted: Collection[str], device: str = "
     """The latest commands with these actions that concern the session's job, or one device."""
     done = select(Audit).where(Audit.action.in_(list(wanted)), Audit.outcome == DONE)
     rows = session.scalars(done.where(*AuditFilter(device=device).conditions()).order_by(Audit.id.desc()).limit(MOST))
-    entries = [view(AuditView, row).model_dump() for row in rows]
+    entries = [view(AuditView, row) for row in rows]
     elsewhere = set(session.scalars(select(Device.id).where(Device.job != session.job))) if entries else set()
     for entry in entries:
-        kind = KINDS[entry["action"]]
-        action = entry["action"]
+        kind = KINDS[entry.action]
+        action = entry.action
         if kind in {BUDGETS, DEVICES}:
             # A new group may have taken the devices out of this job.
             concerns = bool(device) or action == "set_group" or not elsewhere.issuperset(entry_objects(entry))
         else:
-            job = entry["object"] if action == "change_settings" else entry["detail"].pop("job", MAIN)
+            job = entry.object if action == "change_settings" else entry.detail.pop("job", MAIN)
             concerns = kind == AGENTS or action == "restore_backup" or job == session.job
         if concerns:
             sentence = describe_entry(entry)
-            details = "" if action in {"add_agent", "restore_backup"} else describe_details(entry["detail"])
+            details = "" if action in {"add_agent", "restore_backup"} else describe_details(entry.detail)
             text = sentence[0].upper() + sentence[1:] + (f": {details}" if details else "")
-            yield Event(entry["at"], kind, text, entry["who"])
+            yield Event(entry.at, kind, text, entry.who)
 
 
 def _joined(session: JobSession) -> Iterator[Event]:

@@ -17,8 +17,11 @@ from bitfleet.aggregator.api.auth import authorized
 from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.queries import LARGEST, USUAL, Page, Window
+from bitfleet.aggregator.api.views import build_eagerly
 from bitfleet.aggregator.api.views.members import DEVICE
 from bitfleet.common.entry import NOT_UTF_8
+
+build_eagerly()  # before any route is declared
 
 T = TypeVar("T")
 ROUND_LIMIT = (1 << 31) - 1

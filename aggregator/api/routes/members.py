@@ -267,6 +267,6 @@ def audit_log(api: ApiDep, pager: PagerDep, wanted: FilterDep, *, newest_first: 
 def audit_csv(api: ApiDep, wanted: FilterDep) -> CsvResponse:
     """All matching entries for a spreadsheet, newest first. Text that looks like a formula is prefixed with `'`."""
     with api.fleet.store.reading() as session:
-        content = audit_as_csv(entry.model_dump() for entry in audit_entries(session, wanted))
+        content = audit_as_csv(audit_entries(session, wanted))
     headers = {"Content-Disposition": 'attachment; filename="audit.csv"', "Cache-Control": "no-store"}
     return CsvResponse(content, headers=headers)

@@ -1,13 +1,13 @@
 """Audit log entries as readable text, and as CSV that is safe to open in a spreadsheet."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
 
-from pydantic import BaseModel, Field
+from pydantic import Field
 
-from bitfleet.aggregator.api.views import Json, some_of
+from bitfleet.aggregator.api.views import Column, Table, Time, View, some_of
 from bitfleet.common.number_formats import size, span
 from bitfleet.common.text import csv_text
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
@@ -77,7 +77,7 @@ class Only(StrEnum):
     REJECTED = "rejected"
 
 
-class AuditView(BaseModel):
+class AuditView(View):
     """An audit log entry: an action by a user or a device."""
 
     id: int
@@ -94,17 +94,17 @@ def action_verb(action: str) -> str:
     return ACTIONS.get(action, action.replace("_", " "))
 
 
-def entry_objects(entry: Json) -> list[str]:
+def entry_objects(entry: AuditView) -> list[str]:
     """Return an entry's targets: none, one object, or several devices."""
-    return [entry["object"]] if entry["object"] else list(entry["detail"].get("devices", ()))
+    return [entry.object] if entry.object else list(entry.detail.get("devices", ()))
 
 
-def describe_entry(entry: Json) -> str:
+def describe_entry(entry: AuditView) -> str:
     """Describe the action, leaving out who did it."""
-    names = [] if entry["role"] == "device" else entry_objects(entry)
-    if names and entry["action"] == "undo_fall":
+    names = [] if entry.role == "device" else entry_objects(entry)
+    if names and entry.action == "undo_fall":
         return f"{action_verb('undo_fall')} and quarantined {some_of(names)}"
-    return f"{action_verb(entry['action'])} {some_of(names)}".rstrip()
+    return f"{action_verb(entry.action)} {some_of(names)}".rstrip()
 
 
 def describe_details(detail: Mapping[str, Any]) -> str:
@@ -145,12 +145,25 @@ def _value(name: str, value: Any) -> str:
             return f"“{value}”" if name in {"reason", "note"} else str(value)
 
 
-def audit_as_csv(entries: Iterable[Json]) -> bytes:
+def audit_table(entries: Sequence[AuditView]) -> Table[AuditView]:
+    columns: list[Column[AuditView]] = [
+        Column("when", lambda row: Time(row.at, "at")),
+        Column("who", lambda row: row.who),
+        Column("action", lambda row: action_verb(row.action)),
+        Column("object", lambda row: some_of(entry_objects(row))),
+        Column("outcome", lambda row: row.outcome, is_wide=True),
+        Column("details", lambda row: describe_details(row.detail), is_wide=True),
+        Column("role", lambda row: row.role),
+    ]
+    return Table(columns, entries)
+
+
+def audit_as_csv(entries: Iterable[AuditView]) -> bytes:
     """One line per entry and device, in UTF-8 with the byte order mark that Excel needs."""
     rows: list[tuple[str, ...]] = [CSV_COLUMNS]
     for entry in entries:
-        at = datetime.fromtimestamp(entry["at"], UTC).isoformat(timespec="seconds")
-        common = (str(entry["id"]), at, entry["who"], entry["role"], entry["action"], action_verb(entry["action"]))
-        described = describe_details(entry["detail"])
-        rows += [(*common, name, entry["outcome"], described) for name in entry_objects(entry) or [""]]
+        at = datetime.fromtimestamp(entry.at, UTC).isoformat(timespec="seconds")
+        common = (str(entry.id), at, entry.who, entry.role, entry.action, action_verb(entry.action))
+        described = describe_details(entry.detail)
+        rows += [(*common, name, entry.outcome, described) for name in entry_objects(entry) or [""]]
     return csv_text(rows, quote_all=True).encode("utf-8-sig")

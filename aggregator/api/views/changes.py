@@ -2,11 +2,12 @@
 
 from typing import Annotated, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import ConfigDict, Field
 from pydantic.dataclasses import dataclass
 
+from bitfleet.aggregator.api.views import View
 from bitfleet.aggregator.api.views.members import Label
-from bitfleet.protocol.costs.budget import IN_WATT_HOURS
+from bitfleet.protocol.costs.budget import IN_WATT_HOURS, MAINS_J_PER_DAY, Budget
 
 WattHours = Annotated[str, Field(pattern=IN_WATT_HOURS)]
 
@@ -14,7 +15,7 @@ WattHours = Annotated[str, Field(pattern=IN_WATT_HOURS)]
 # --- one device ---
 
 
-class BudgetRequest(BaseModel):
+class BudgetRequest(View):
     """An energy budget. null restores the device's own, 0 is too small for any precision, and 1e12 is mains."""
 
     joules_per_day: Annotated[float, Field(ge=0, le=1e12, allow_inf_nan=False)] | WattHours | None = Field(
@@ -22,37 +23,37 @@ class BudgetRequest(BaseModel):
     )
 
 
-class TrainingBudgetRequest(BaseModel):
+class TrainingBudgetRequest(View):
     """A training budget. null restores the device's own, 0 excludes it from rounds, and 1e12 means no limit."""
 
     joules_per_day: float | None = Field(ge=0, le=1e12, allow_inf_nan=False)
 
 
-class FixedRungRequest(BaseModel):
+class FixedRungRequest(View):
     """The rung that a device must run, whatever its budget."""
 
     rung: str | None = Field(max_length=32, examples=["W4A4@96"], description="null lets the fleet choose again")
 
 
-class QuarantineRequest(BaseModel):
+class QuarantineRequest(View):
     """Why a device is quarantined."""
 
     reason: str = Field(min_length=1, max_length=400)
 
 
-class GroupRequest(BaseModel):
+class GroupRequest(View):
     """A device's group; empty for none."""
 
     group: Label
 
 
-class NameRequest(BaseModel):
+class NameRequest(View):
     """A device's display name; empty for none."""
 
     name: Label
 
 
-class ForgottenView(BaseModel):
+class ForgottenView(View):
     """The result of forgetting a device."""
 
     pictures: int = Field(description="number of pictures left out of the next version")
@@ -67,7 +68,7 @@ class ForgottenView(BaseModel):
 # --- several devices ---
 
 
-class Selection(BaseModel):
+class Selection(View):
     """Which devices to change."""
 
     model_config = ConfigDict(extra="forbid")  # a misspelled dry_run must not change the fleet
@@ -78,7 +79,7 @@ class Selection(BaseModel):
     skip_unknown: bool = Field(default=False, description="skip unknown devices and groups instead of failing")
 
 
-class _Change(BaseModel):
+class _Change(View):
     model_config = ConfigDict(extra="forbid")
 
 
@@ -91,12 +92,23 @@ class SetBudget(_Change):
         json_schema_extra={"minimum": 0},
     )
 
+    @property
+    def budget(self) -> Budget | None:
+        typed = self.joules_per_day
+        if isinstance(typed, str):
+            return Budget.parse(typed)
+        return None if typed is None else Budget(joules=min(typed, MAINS_J_PER_DAY))
+
 
 class SetRung(_Change):
     """Fix the rung of devices, whatever their budgets; null lets the fleet choose again."""
 
     action: Literal["set_rung"]
     rung: str | None = Field(max_length=32, examples=["W4A4@96"])
+
+    @property
+    def is_automatic(self) -> bool:
+        return self.rung is None or self.rung.strip().lower() == "auto"
 
 
 class SetGroup(_Change):
@@ -140,7 +152,7 @@ class RevokeRequest(Selection):
     forget: bool = Field(default=False, description="also remove what the linear classifier learned from them")
 
 
-class CancelAnswer(BaseModel):
+class CancelAnswer(View):
     """The result of cancelling."""
 
     unchanged: list[str] = Field(description="the devices that the cancelled changes had not reached")
@@ -186,20 +198,20 @@ class Effect:
     is_offline: bool = Field(default=False, description="it learns of the change only when it connects")
 
 
-class ChangeAnswer(BaseModel):
+class ChangeAnswer(View):
     """What a change did, or would do."""
 
     summary: list[str] = Field(default=[], description="the effect in sentences")
-    warnings: list[str] = []
-    effects: list[Effect] = []
+    warnings: list[str] = Field(default=[])
+    effects: list[Effect] = Field(default=[])
     unknown: list[str] = Field(default=[], description="skipped devices")
-    unknown_groups: list[str] = []
+    unknown_groups: list[str] = Field(default=[])
 
 
 # --- rounds and models ---
 
 
-class RoundAnswer(BaseModel):
+class RoundAnswer(View):
     """The round that a command affected."""
 
     round: int
@@ -214,13 +226,13 @@ class RestoreAnswer(RoundAnswer):
     is_pending: bool = Field(default=False, description="devices get those layers once they have sent sums for them")
 
 
-class ResetAnswer(BaseModel):
+class ResetAnswer(View):
     """The result of a reset."""
 
     rungs: list[str] = Field(description="those that go back to the pretrained network")
 
 
-class UndoAnswer(BaseModel):
+class UndoAnswer(View):
     """How a fall in accuracy was undone."""
 
     restored: int | None = Field(description="the version that is current again; null if no rollback was needed")

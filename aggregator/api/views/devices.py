@@ -1,21 +1,22 @@
 """A device's state, budget and model, in a list and in detail."""
 
 import time
+from collections.abc import Sequence
 from typing import Any, Final
 
-from pydantic import BaseModel, Field, computed_field
+from pydantic import Field, computed_field
 
-from bitfleet.aggregator.api.views import Json
-from bitfleet.aggregator.api.views.energy import DayView
+from bitfleet.aggregator.api.views import Column, State, Table, Time, View
+from bitfleet.aggregator.api.views.energy import DayView, day_amount, day_figure
 from bitfleet.aggregator.api.views.members import DeviceAgentView
-from bitfleet.aggregator.api.views.models import GainView, RunningModel
+from bitfleet.aggregator.api.views.models import GainView, RunningModel, model_title, rung_heading, rung_namer
 from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.problems import Cause, Exclusion
-from bitfleet.common.number_formats import span
+from bitfleet.common.number_formats import size, span
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
 from bitfleet.protocol.model.rungs import RungNamer
-from bitfleet.protocol.wire.messages import Status
+from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, Status
 
 PAUSED_FOR_ENERGY: Final = "paused for energy"
 
@@ -26,7 +27,7 @@ def limit_j(by_operator: float | None, stated: float) -> float | None:
     return None if value >= MAINS_J_PER_DAY else value
 
 
-class Receipt(BaseModel):
+class Receipt(View):
     """Whether an update was accepted, and why not."""
 
     task: str
@@ -37,7 +38,7 @@ class Receipt(BaseModel):
     received_at: float
 
 
-class DeviceStatus(BaseModel):
+class DeviceStatus(View):
     """The health fields that all device lists share."""
 
     id: str
@@ -105,14 +106,14 @@ class DeviceView(DeviceStatus):
         return "" if self.budget_j_per_day is None else self.budget
 
 
-class LogView(BaseModel):
+class LogView(View):
     """The last lines of a device's log."""
 
     device: str
     lines: list[str] = Field(description="oldest first, 200 at most; without tokens and passwords")
 
 
-class Quarantine(BaseModel):
+class Quarantine(View):
     """A device's quarantine and its causes."""
 
     reason: str = Field(description="why it is in quarantine; empty while it is not")
@@ -173,36 +174,111 @@ class Live(DeviceStatus):
     not_fine_tuning: str = Field(default="", description="as for one device")
 
 
-def presence(device: Json) -> str:
-    """Format a device's status, including how long it has been offline."""
-    if back_at := device.get("back_at"):
-        return f"sleeping, back in {span(back_at - time.time())}" if back_at > time.time() else "sleeping, late"
-    since = device.get("offline_since")
-    return f"{device['status']} for {span(time.time() - since)}" if since else str(device["status"])
+def device_table(devices: Sequence[DeviceView]) -> Table[DeviceView]:
+    """The notes are the messages of devices that need their operator."""
+    columns: list[Column[DeviceView]] = [
+        Column("device", lambda row: row.id),
+        Column("name", lambda row: row.display_name),
+        Column("status", device_state),
+        Column(
+            rung_heading(devices and devices[0].architecture), lambda row: running(row, rung_namer(row.architecture))
+        ),
+        Column("model", _version, is_number=True),
+        Column("pictures", lambda row: str(row.samples), is_number=True),
+        Column("budget J/day", _budget_cell, is_number=True),
+        Column("group", lambda row: row.group),
+        Column("last update", lambda row: Time(row.last_update_at)),
+        Column("sent", lambda row: size(row.sent_bytes), is_number=True),
+        Column("received", lambda row: size(row.received_bytes), is_number=True),
+    ]
+    troubled = (row for row in devices if row.note.startswith(NEEDS_OPERATOR) and not row.revoked)
+    return Table(columns, devices, [f"{row.id} {row.note}" for row in troubled])
 
 
-def running(device: Json, named: RungNamer = str) -> str:
+def _version(device: DeviceView) -> str:
+    if not device.has_model:
+        return "none yet"
+    return (
+        f"{device.model_version}, {device.versions_behind} behind"
+        if device.versions_behind
+        else str(device.model_version)
+    )
+
+
+def _budget_cell(device: DeviceView) -> str:
+    """The heading has the usual unit."""
+    return budget_text(device).removesuffix(" J a day")
+
+
+def budget_text(device: DeviceStatus) -> str:
+    return device.budget and Budget.parse(device.budget).for_people
+
+
+def training_budget_text(device: DeviceDetail) -> str:
+    """Without one, a device trains from what its budget leaves."""
+    joules = limit_j(device.training_budget_j_per_day, device.stated_training_j_per_day)
+    if joules is not None:
+        return Budget(joules=joules).for_people
+    is_unset = device.training_budget_j_per_day is None and not device.stated_training_j_per_day
+    return "none set" if is_unset and device.limit_j_per_day is not None else "no limit"
+
+
+def planned_against_limit(device: DeviceStatus) -> str:
+    """Return `7,500 of 9,000`, in joules a day, or `240.22 of 250.00 Wh` if the budget is in watt-hours."""
+    if device.planned_j_per_day is None or device.day_limit_j is None:
+        return day_figure(device.planned_j_per_day)
+    if device.budget and Budget.parse(device.budget).includes_idle:
+        return f"{day_figure(device.planned_j_per_day, in_wh=True)} of {day_amount(device.day_limit_j, in_wh=True)}"
+    return f"{day_figure(device.planned_j_per_day)} of {day_figure(device.day_limit_j)}"
+
+
+def device_state(device: DeviceStatus) -> State:
+    if isinstance(device, DeviceView) and device.revoked:
+        return State("forgotten" if device.forgotten else "revoked", "revoked")
+    presence = _presence(device)
+    return State(f"{presence}, quarantined", "quarantined") if device.quarantined else presence
+
+
+def _presence(device: DeviceStatus) -> State:
+    now = time.time()
+    if device.back_at:
+        back = f"back in {span(device.back_at - now)}" if device.back_at > now else "late"
+        return State(f"sleeping, {back}", Status.SLEEPING)
+    since = f" for {span(now - device.offline_since)}" if device.offline_since else ""
+    return State(device.status + since, device.status)
+
+
+def running(device: DeviceStatus, named: RungNamer = str) -> str:
     """Return `W8A8@224`, or `W8A8@224, moving to W4A4@96`."""
-    if device.get("moving_to"):
-        return f"{named(device['model_precision'])}, moving to {named(device['moving_to'])}"
-    return named(device["precision"])
+    if device.moving_to:
+        return f"{named(device.model_precision)}, moving to {named(device.moving_to)}"
+    return named(device.precision)
 
 
-def doing(device: Json) -> str:
-    if device["status"] == Status.OFFLINE:
+def model_line(device: DeviceDetail) -> str:
+    """Return `ResNet18 W8A8@224, version 7, moving to W4A4@128`."""
+    if not device.has_model:
+        return "none yet"
+    named = rung_namer(device.architecture)
+    title = model_title(device.model) if device.model else named(device.model_precision)
+    moving = f"moving to {named(device.moving_to)}" if device.moving_to else ""
+    return ", ".join(filter(None, [title, f"version {device.model_version}", moving]))
+
+
+def doing(device: DeviceStatus) -> str:
+    if device.status == Status.OFFLINE:
         return ""
-    return PAUSED_FOR_ENERGY if device.get("is_saving_energy") else str(device["lifecycle"])
+    return PAUSED_FOR_ENERGY if device.is_saving_energy else device.lifecycle
 
 
-def not_asked(exclusion: Json, now: float | None = None) -> str:
+def not_asked(exclusion: Exclusion, now: float | None = None) -> str:
     """Why rounds do not ask a device to train, since when, for how long, and what would change it."""
     now = time.time() if now is None else now
-    times = [f"for {span(now - exclusion['since'])}"] if exclusion["since"] else []
-    times += [f"ends in {span(exclusion['until'] - now)}"] if exclusion["until"] > now else []
-    reason = exclusion["reason"] + (f" ({', '.join(times)})" if times else "")
-    return f"{reason}. To change this: {exclusion['remedy']}" if exclusion["remedy"] else f"{reason}."
+    times = [f"for {span(now - exclusion.since)}"] if exclusion.since else []
+    times += [f"ends in {span(exclusion.until - now)}"] if exclusion.until > now else []
+    reason = exclusion.reason + (f" ({', '.join(times)})" if times else "")
+    return f"{reason}. To change this: {exclusion.remedy}" if exclusion.remedy else f"{reason}."
 
 
-def not_fine_tuning(device: Json) -> str:
-    remedy = spell("training-budget", device["id"], "mains")
-    return f"{device['id']} was {device['not_fine_tuning']}. To change this: {remedy}"
+def not_fine_tuning(device: DeviceDetail | Live) -> str:
+    return f"{device.id} was {device.not_fine_tuning}. To change this: {spell('training-budget', device.id, 'mains')}"

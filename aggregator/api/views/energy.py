@@ -1,13 +1,19 @@
 """Where energy goes: a device's day, its account of the last 24 hours, the history, and the ledger of rounds."""
 
+from collections.abc import Collection, Sequence
+from datetime import datetime, tzinfo
 from enum import StrEnum
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
-from pydantic import BaseModel, Field
+from pydantic import Field
 
-from bitfleet.common.number_formats import figure
+from bitfleet.aggregator.api.views import Column, Table, View
+from bitfleet.common.number_formats import energy_text, figure, percent, size
+from bitfleet.protocol.costs.budget import J_PER_WH, Budget
 from bitfleet.protocol.costs.cost_model import Source
 from bitfleet.protocol.costs.day import PART_NAMES
+from bitfleet.protocol.costs.energy import MJ_PER_J
 
 PURPOSES: Final = {
     "training": "training",
@@ -27,49 +33,20 @@ USES: Final = {
 }
 """The uses in a device's account, and their purposes in the history."""
 _USE_LABELS: Final = {"answers": "inference", "learning": "features"}
+
+
 USED_MEANS: Final = (
-    "“Used” is a rate: at 100%, a device spends exactly its budget. It covers the last 24 hours, or the time since the"
-    " budget was set. Idle power counts only against watt-hours."
+    "“Used” is a rate: at 100%, a device spends exactly its budget. It is projected from the period beside it, which is"
+    " at most 24 hours. Idle power counts only against watt-hours."
 )
-ENERGY_SOURCES: Final = {"measured": "", "modelled": "~"}
-"""The prefix that marks figures from each source."""
-
-
-def use_label(use: str) -> str:
-    """Return the heading for a key of `USES`."""
-    return _USE_LABELS.get(use, use)
-
-
-def used(share: float | None) -> str:
-    return "" if share is None else f"{share:.0%}"
-
-
-def day_joules(joules: float | None, source: str = "") -> str:
-    """Format a part or the total of a day. A tilde marks a prediction."""
-    return "" if joules is None else f"{'~' if source == 'predicted' else ''}{figure(joules, 3 if joules >= 10 else 2)}"
-
-
-def charge(percent: int | None, *, is_charging: bool) -> str:
-    if percent is None:
-        return ""
-    return f"{percent}%, charging" if is_charging else f"{percent}%"
-
-
-def battery_life(days_left: float | None, battery_days: float | None) -> str:
-    """Say how long a battery lasts. Without a gauge, only that of a full one is known."""
-    if days_left is not None:
-        return _days(days_left)
-    return "" if battery_days is None else f"{_days(battery_days)} from full"
-
-
-def _days(days: float) -> str:
-    return f"{days:.1f} days" if days < 10 else f"{days:,.0f} days"
+_SOURCE_MARKS: Final = {"measured": "", "modelled": "~"}
+_STEP_FORMATS: Final = {"hour": "%a %Y-%m-%d %H:%M", "day": "%a %Y-%m-%d", "week": "from %a %Y-%m-%d"}
 
 
 # --- a device's day ---
 
 
-class PartView(BaseModel):
+class PartView(View):
     """One part of a day, in joules."""
 
     name: str = Field(examples=list(PART_NAMES))
@@ -80,7 +57,7 @@ class PartView(BaseModel):
     used_source: Source
 
 
-class RungDayView(BaseModel):
+class RungDayView(View):
     """The device's day at one rung or precision."""
 
     precision: str
@@ -90,7 +67,7 @@ class RungDayView(BaseModel):
     state: str = Field(description="for people, such as 'runs' or 'over the budget'")
 
 
-class DayView(BaseModel):
+class DayView(View):
     """What a device spends in a day. A rung fits if the total does."""
 
     parts: list[PartView] = Field(description="those that the device has")
@@ -104,10 +81,58 @@ class DayView(BaseModel):
     in_wh: bool = Field(default=False, description="its budget is in watt-hours, so people read the day in those")
 
 
+class DayLine(NamedTuple):
+    """A row of the table of a day. The `name` of its part is empty for the total."""
+
+    name: str
+    title: str
+    planned: str
+    used: str
+    remark: str
+
+
+def day_table(day: DayView, used_j: float | None) -> Table[DayLine]:
+    """Put the planned parts beside the used ones. An older agent has only `used_j`, the total of those."""
+    shown = partial(day_figure, in_wh=day.in_wh)
+    lines = []
+    for part in day.parts:
+        planned = shown(part.planned_j or None, part.source)
+        remark = "" if planned else "from what is spare"
+        lines.append(DayLine(part.name, part.title, planned, shown(part.used_j, part.used_source), remark))
+    limit = "" if day.limit_j is None else f"of {shown(day.limit_j)}"
+    lines.append(DayLine("", "total", shown(day.planned_j), shown(used_j), limit))
+    columns: list[Column[DayLine]] = [
+        Column(f"{day_unit(in_wh=day.in_wh)} a day", lambda line: line.title, is_wide=True),
+        Column("planned", lambda line: line.planned, is_number=True),
+        Column("used", lambda line: line.used, is_number=True),
+        Column("", lambda line: line.remark),
+    ]
+    return Table(columns, lines)
+
+
+def day_unit(*, in_wh: bool) -> str:
+    return "Wh" if in_wh else "J"
+
+
+def day_figure(joules: float | None, source: str = "", *, in_wh: bool = False) -> str:
+    """Format a part or the total of a day, without its unit. A tilde marks a prediction."""
+    if joules is None:
+        return ""
+    mark = "~" if source == Source.PREDICTED else ""
+    if in_wh and joules >= J_PER_WH:
+        return f"{mark}{joules / J_PER_WH:,.2f}"  # beside idle power, rungs differ only in the decimals
+    value = joules / J_PER_WH if in_wh else joules
+    return mark + figure(value, 3 if value >= 10 else 2)
+
+
+def day_amount(joules: float, source: str = "", *, in_wh: bool = False) -> str:
+    return f"{day_figure(joules, source, in_wh=in_wh)} {day_unit(in_wh=in_wh)}"
+
+
 # --- accounts ---
 
 
-class AccountView(BaseModel):
+class AccountView(View):
     """A device's energy in this hour and the 23 before it. Only a meter's total is measured; the rest is modelled."""
 
     device: str
@@ -136,10 +161,55 @@ class AccountView(BaseModel):
     days_left: float | None = Field(description="the same from the present charge")
 
 
+def account_table(accounts: Sequence[AccountView]) -> Table[AccountView]:
+    columns: list[Column[AccountView]] = [
+        Column("device", _device_name),
+        Column("last 24 h", lambda row: energy_text(row.total_j), is_number=True),
+        Column("idle", lambda row: f"{row.idle_j / row.total_j:.0%}" if row.idle_j else "", is_number=True),
+        Column("pictures", lambda row: f"{row.pictures:,}" if row.has_account else "not counted", is_number=True),
+        Column("budget", lambda row: Budget.parse(row.budget).for_people),
+        Column("used", used_rate),
+        Column("charge", charge),
+        Column("lasts", battery_life),
+    ]
+    return Table(columns, accounts, [USED_MEANS])
+
+
+def _device_name(row: "AccountView | HistoryDevice") -> str:
+    return f"{row.device} ({row.display_name})" if row.display_name else row.device
+
+
+def used(share: float | None) -> str:
+    return "" if share is None else f"{share:.0%}"
+
+
+def used_rate(account: AccountView) -> str:
+    """Return `87% over the last 55 s`; empty while that is unknown."""
+    rate = used(account.budget_used)
+    return f"{rate} over {account.used_period}" if rate and account.used_period else rate
+
+
+def charge(account: AccountView) -> str:
+    if account.charge_percent is None:
+        return ""
+    return f"{account.charge_percent}%{', charging' if account.is_charging else ''}"
+
+
+def battery_life(account: AccountView) -> str:
+    """Say how long a battery lasts. Without a gauge, only that of a full one is known."""
+    if account.days_left is not None:
+        return _days(account.days_left)
+    return "" if account.battery_days is None else f"{_days(account.battery_days)} from full"
+
+
+def _days(days: float) -> str:
+    return f"{days:.1f} days" if days < 10 else f"{days:,.0f} days"
+
+
 # --- the ledger of rounds ---
 
 
-class EnergyEntry(BaseModel):
+class EnergyEntry(View):
     """What a round cost one device for one purpose."""
 
     round: int = Field(description="0 for the total of all rounds that were deleted")
@@ -149,7 +219,7 @@ class EnergyEntry(BaseModel):
     energy_mj: float
 
 
-class EnergyTotal(BaseModel):
+class EnergyTotal(View):
     """Entries of one purpose and source, added up."""
 
     purpose: str
@@ -157,12 +227,21 @@ class EnergyTotal(BaseModel):
     energy_mj: float
 
 
-class EnergyView(BaseModel):
+class EnergyView(View):
     """The ledger, or a part of it."""
 
     entries: list[EnergyEntry]
     totals: list[EnergyTotal]
     total_mj: float = Field(description="of all entries, measured and modelled")
+
+
+def energy_sum(entries: Sequence[EnergyEntry | EnergyTotal], purposes: Collection[str] | None = None) -> str:
+    """Format the measured and the modelled total, of all purposes or of some. The latter has a tilde."""
+    counted = [each for each in entries if purposes is None or each.purpose in purposes]
+    sums_mj = {
+        mark: sum(each.energy_mj for each in counted if each.source == source) for source, mark in _SOURCE_MARKS.items()
+    }
+    return " + ".join(mark + energy_text(energy_mj / MJ_PER_J) for mark, energy_mj in sums_mj.items() if energy_mj)
 
 
 # --- history ---
@@ -176,7 +255,7 @@ class Step(StrEnum):
     WEEK = "week"
 
 
-class HistoryFigures(BaseModel):
+class HistoryFigures(View):
     """The totals of a device or the fleet over a period."""
 
     energy: list[EnergyTotal] = Field(description="zero totals are omitted")
@@ -204,7 +283,7 @@ class HistoryDevice(HistoryFigures):
     display_name: str = ""
 
 
-class HistoryView(BaseModel):
+class HistoryView(View):
     """What the fleet, or one device, did over time."""
 
     step: Step
@@ -212,3 +291,38 @@ class HistoryView(BaseModel):
     until: float
     points: list[HistoryPoint] = Field(description="in order; steps in which nothing happened are left out")
     devices: list[HistoryDevice] = Field(description="sorted by id; only with `each`")
+
+
+def history_table(history: HistoryView, zone: tzinfo) -> Table[HistoryFigures]:
+    """Tabulate energy and traffic by device if the history has those, or else by hour, day or week."""
+
+    def label(row: HistoryFigures) -> str:
+        if isinstance(row, HistoryDevice):
+            return _device_name(row)
+        assert isinstance(row, HistoryPoint)
+        return datetime.fromtimestamp(row.start, zone).strftime(_STEP_FORMATS[history.step])
+
+    columns: list[Column[HistoryFigures]] = [
+        Column("device" if history.devices else history.step.value, label),
+        *(Column(use_label(use), partial(_spent_on, use), is_number=True) for use in USES),
+        Column("sent", lambda row: size(row.sent_bytes), is_number=True),
+        Column("received", lambda row: size(row.received_bytes), is_number=True),
+        Column("updates", lambda row: f"{row.updates} of {row.offers}", is_number=True),
+        Column("accuracy", lambda row: percent(row.accuracy), is_number=True),
+    ]
+    whole = energy_sum([total for point in history.points for total in point.energy])
+    note = f"{whole or '0 J'} since {history_start(history, zone)}; ~ is modelled, not measured"
+    return Table(columns, history.devices or history.points, [note])
+
+
+def history_start(history: HistoryView, zone: tzinfo) -> str:
+    return f"{datetime.fromtimestamp(history.since, zone):%Y-%m-%d %H:%M} ({zone})"
+
+
+def use_label(use: str) -> str:
+    """Return the heading for a key of `USES`."""
+    return _USE_LABELS.get(use, use)
+
+
+def _spent_on(use: str, row: HistoryFigures) -> str:
+    return energy_sum(row.energy, USES[use])

@@ -1,17 +1,18 @@
 """The state of a fleet and its jobs: status, problems, leaves, storage and privacy."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pydantic import BaseModel, Field, model_validator
+from pydantic import Field, model_validator
 
-from bitfleet.aggregator.api.views import Json
+from bitfleet.aggregator.api.views import Column, State, Table, Time, View, ago
 from bitfleet.aggregator.api.views.devices import Live
 from bitfleet.aggregator.api.views.energy import EnergyTotal
 from bitfleet.aggregator.api.views.members import DEVICE, Label
 from bitfleet.aggregator.api.views.models import EvaluationView, GainView, RunningModel
-from bitfleet.aggregator.health import Problem
+from bitfleet.aggregator.api.views.rounds import round_state
 from bitfleet.aggregator.model_states import Deployed, RungActivity
-from bitfleet.aggregator.problems import Headline
+from bitfleet.aggregator.problems import Headline, Problem
 from bitfleet.common.number_formats import span
 from bitfleet.protocol.networks import PRETRAINED
 
@@ -40,9 +41,9 @@ class Progress:
     left_out: tuple[str, ...] = ()
 
 
-def outlook(progress: Json) -> str:
+def outlook(progress: Progress) -> str:
     """Return the step and the time left, if the work ends by itself."""
-    return f"{progress['step']} {_time_left(progress['left_s'])}".lstrip() if progress["is_timed"] else ""
+    return f"{progress.step} {_time_left(progress.left_s)}".lstrip() if progress.is_timed else ""
 
 
 def _time_left(left_s: float | None) -> str:
@@ -55,14 +56,14 @@ def _time_left(left_s: float | None) -> str:
     return f"About {span(left_s)} left."
 
 
-class ProblemsView(BaseModel):
+class ProblemsView(View):
     """What is wrong in the fleet."""
 
     summary: str = Field(examples=["No problems"])
     problems: list[Problem] = Field(description="the most urgent first; empty if all is well")
 
 
-class SummaryView(BaseModel):
+class SummaryView(View):
     """The fleet in a few figures."""
 
     states: dict[str, int] = Field(description="devices by state: online, offline, revoked, or away if their leaf is")
@@ -73,7 +74,7 @@ class SummaryView(BaseModel):
     running: list[Deployed] = Field(default=[], description="the model files that devices run, by aggregator")
 
 
-class JobRequest(BaseModel):
+class JobRequest(View):
     """A new job."""
 
     name: str = Field(pattern=DEVICE, examples=["door"])
@@ -91,7 +92,7 @@ class JobRequest(BaseModel):
         return body
 
 
-class JobView(BaseModel):
+class JobView(View):
     """A job of the fleet."""
 
     name: str
@@ -106,7 +107,19 @@ class JobView(BaseModel):
     paused: bool
 
 
-class LeafView(BaseModel):
+def job_table(jobs: Sequence[JobView]) -> Table[JobView]:
+    columns: list[Column[JobView]] = [
+        Column("job", lambda row: row.name),
+        Column("groups", lambda row: ", ".join(row.groups) or "all others"),
+        Column("network", lambda row: row.network),
+        Column("devices", lambda row: str(row.devices), is_number=True),
+        Column("round", lambda row: str(row.round), is_number=True),
+        Column("state", lambda row: "paused" if row.paused else round_state(row.state, row.ending)),
+    ]
+    return Table(columns, jobs)
+
+
+class LeafView(View):
     """A leaf aggregator of this root."""
 
     name: str
@@ -119,7 +132,22 @@ class LeafView(BaseModel):
     problems: int
 
 
-class RoundControls(BaseModel):
+def leaf_table(leaves: Sequence[LeafView]) -> Table[LeafView]:
+    columns: list[Column[LeafView]] = [
+        Column("leaf", lambda row: row.name),
+        Column("devices", lambda row: str(row.devices), is_number=True),
+        Column("online", lambda row: str(row.online), is_number=True),
+        Column("problems", lambda row: str(row.problems), is_number=True),
+        Column(
+            "seen", lambda row: Time(row.seen_at) if row.is_there else State(f"away, seen {ago(row.seen_at)}", "away")
+        ),
+        Column("version", lambda row: row.version),
+        Column("address", lambda row: row.address, is_wide=True),
+    ]
+    return Table(columns, leaves)
+
+
+class RoundControls(View):
     """Which commands on a job's rounds would have an effect now."""
 
     can_pause: bool
@@ -127,7 +155,7 @@ class RoundControls(BaseModel):
     can_abort: bool
 
 
-class StatusView(BaseModel):
+class StatusView(View):
     """The current state of a job."""
 
     fleet: str
@@ -169,14 +197,14 @@ class StatusView(BaseModel):
     controls: RoundControls | None = None
 
 
-class FilesView(BaseModel):
+class FilesView(View):
     """The number and total size of some files."""
 
     files: int
     bytes: int
 
 
-class StorageView(BaseModel):
+class StorageView(View):
     """Stored files and their disk space."""
 
     kept: dict[str, FilesView] = Field(description="files by purpose")
@@ -187,13 +215,13 @@ class StorageView(BaseModel):
     keep_mb: int = Field(description="limit for all files; 0 for none")
 
 
-class Health(BaseModel):
+class Health(View):
     """The process is alive."""
 
     status: str
 
 
-class Ready(BaseModel):
+class Ready(View):
     """Whether devices can be served, and if not, why."""
 
     ready: bool
@@ -201,7 +229,7 @@ class Ready(BaseModel):
     database: bool
 
 
-class PrivacyView(BaseModel):
+class PrivacyView(View):
     """How much a job's models may reveal about one device."""
 
     private: bool

@@ -1,12 +1,14 @@
 """Who belongs to a fleet: joining, tokens, users, the rollout of agents, and the audit log."""
 
+from collections.abc import Sequence
 from typing import Annotated, Final
 
-from pydantic import BaseModel, Field
+from pydantic import Field
 
-from bitfleet.aggregator.api.views import Columns, Time
+from bitfleet.aggregator.api.views import Column, Table, Time, View
 from bitfleet.aggregator.members.display_names import PATTERN
 from bitfleet.aggregator.members.rollout_plan import SHARES, SOAK_S, TOLERANCE
+from bitfleet.common.number_formats import size
 
 DEVICE: Final = r"^[a-z0-9-]{1,64}$"
 """The pattern of device ids, and of the names of users, jobs and leaf aggregators."""
@@ -20,7 +22,7 @@ Label = Annotated[str, Field(json_schema_extra={"pattern": PATTERN})]
 # --- joining ---
 
 
-class JoinRequest(BaseModel):
+class JoinRequest(View):
     """A device asks to become a member."""
 
     device: str = Field(pattern=DEVICE, examples=["pi-kitchen"])
@@ -38,7 +40,7 @@ class JoinRequest(BaseModel):
     )
 
 
-class JoinAnswer(BaseModel):
+class JoinAnswer(View):
     """The connection details for a member. A 202 response omits empty fields."""
 
     fleet: str
@@ -50,13 +52,13 @@ class JoinAnswer(BaseModel):
     duplicate: bool = Field(default=False, description="another device uses the same name and key")
 
 
-class IdentityProof(BaseModel):
+class IdentityProof(View):
     """The answer to a device's challenge."""
 
     signature: str = Field(description="Ed25519, of `bitfleet/1 identity` and the challenge, in hex")
 
 
-class LeafAnswer(BaseModel):
+class LeafAnswer(View):
     """The device must join a leaf aggregator, which accepts this token."""
 
     detail: str
@@ -64,7 +66,7 @@ class LeafAnswer(BaseModel):
     token: str
 
 
-class TokenRequest(BaseModel):
+class TokenRequest(View):
     """The settings of a new join token."""
 
     uses: int = Field(default=1, ge=1, le=100_000)
@@ -73,7 +75,7 @@ class TokenRequest(BaseModel):
     group: Label = Field(default="", description="the group of devices that join with it")
 
 
-class TokenView(BaseModel):
+class TokenView(View):
     """A join token without its secret."""
 
     name: str = Field(description="the id to use when revoking it")
@@ -84,13 +86,13 @@ class TokenView(BaseModel):
     group: str
 
 
-class TokenAnswer(BaseModel):
+class TokenAnswer(View):
     """The secret, which is shown only once."""
 
     token: str
 
 
-class ApplicantView(BaseModel):
+class ApplicantView(View):
     """A device that waits for approval."""
 
     device: str
@@ -100,32 +102,39 @@ class ApplicantView(BaseModel):
     rejected: bool
 
 
-TOKENS: Final[Columns] = {
-    "token": "name",
-    "group": "group",
-    "uses left": "uses_left",
-    "expires": lambda row: Time(row["expires_at"], future=True),
-    "note": "note",
-}
-APPLICANTS: Final[Columns] = {
-    "device": "device",
-    "group": "group",
-    "asked": lambda row: Time(row["asked_at"]),
-    "public key": lambda row: f"{row['public_key'][:16]}…",
-}
+def token_table(tokens: Sequence[TokenView]) -> Table[TokenView]:
+    columns: list[Column[TokenView]] = [
+        Column("token", lambda row: row.name),
+        Column("group", lambda row: row.group),
+        Column("uses left", lambda row: str(row.uses_left), is_number=True),
+        Column("expires", lambda row: Time(row.expires_at, "in")),
+        Column("note", lambda row: row.note, is_wide=True),
+    ]
+    return Table(columns, tokens)
+
+
+def applicant_table(applicants: Sequence[ApplicantView]) -> Table[ApplicantView]:
+    columns: list[Column[ApplicantView]] = [
+        Column("device", lambda row: row.device),
+        Column("group", lambda row: row.group),
+        Column("asked", lambda row: Time(row.asked_at)),
+        Column("public key", lambda row: f"{row.public_key[:16]}…", is_wide=True),
+        Column("", lambda row: "rejected" if row.rejected else "pending"),
+    ]
+    return Table(columns, applicants)
 
 
 # --- users ---
 
 
-class UserRequest(BaseModel):
+class UserRequest(View):
     """A new user."""
 
     name: str = Field(pattern=DEVICE)
     role: str = Field(pattern=r"^(viewer|operator|admin)$", examples=["operator"])
 
 
-class UserView(BaseModel):
+class UserView(View):
     """A user that has a token."""
 
     name: str
@@ -133,13 +142,19 @@ class UserView(BaseModel):
     made_at: float
 
 
-USERS: Final[Columns] = {"user": "name", "role": "role", "added": lambda row: Time(row["made_at"])}
+def user_table(users: Sequence[UserView]) -> Table[UserView]:
+    columns: list[Column[UserView]] = [
+        Column("user", lambda row: row.name),
+        Column("role", lambda row: row.role),
+        Column("added", lambda row: Time(row.made_at)),
+    ]
+    return Table(columns, users)
 
 
 # --- agents ---
 
 
-class AgentView(BaseModel):
+class AgentView(View):
     """An agent bundle and the progress of its rollout."""
 
     version: str
@@ -158,7 +173,7 @@ class AgentView(BaseModel):
     next_stage_at: float | None = Field(default=None, description="the earliest start of the next stage")
 
 
-class AgentAnswer(BaseModel):
+class AgentAnswer(View):
     """What a bundle contains."""
 
     version: str
@@ -166,7 +181,7 @@ class AgentAnswer(BaseModel):
     digest: str
 
 
-class RolloutRequest(BaseModel):
+class RolloutRequest(View):
     """How a bundle reaches the devices."""
 
     signature: str = Field(pattern=r"^[0-9a-f]{128}$", description="made with the release key, hex")
@@ -179,7 +194,7 @@ class RolloutRequest(BaseModel):
     soak_s: float = Field(default=SOAK_S, ge=0, le=3.2e7, description="minimum duration of a stage")
 
 
-class DeviceAgentView(BaseModel):
+class DeviceAgentView(View):
     """Which agent a device runs, and why."""
 
     device: str
@@ -187,3 +202,32 @@ class DeviceAgentView(BaseModel):
     build: str = Field(description="the bundle build that it needs; empty if it cannot update remotely")
     standing: str = Field(description="current, asked, failed, lost, later or closed")
     reason: str
+
+
+def agent_table(agents: Sequence[AgentView]) -> Table[AgentView]:
+    columns: list[Column[AgentView]] = [
+        Column("version", lambda row: row.version),
+        Column("for", lambda row: row.build),
+        Column("size", lambda row: size(row.bundle_bytes), is_number=True),
+        Column("added", lambda row: Time(row.added_at)),
+        Column("commit", lambda row: row.commit[:12]),
+        Column("rollout", _rollout, is_wide=True),
+    ]
+    return Table(columns, agents)
+
+
+def _rollout(agent: AgentView) -> str:
+    if not agent.newest:
+        return "replaced by a newer one"
+    return agent.stopped or f"offered to {agent.share:.0%} of the devices"
+
+
+def device_agent_table(devices: Sequence[DeviceAgentView]) -> Table[DeviceAgentView]:
+    columns: list[Column[DeviceAgentView]] = [
+        Column("device", lambda row: row.device),
+        Column("version", lambda row: row.version),
+        Column("build", lambda row: row.build),
+        Column("state", lambda row: row.standing),
+        Column("reason", lambda row: row.reason, is_wide=True),
+    ]
+    return Table(columns, devices)

@@ -2,17 +2,19 @@
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Annotated, Self
+from typing import Annotated, NamedTuple, Self
 
-from pydantic import BaseModel, ConfigDict, Field, StrictBool, model_validator
+from pydantic import ConfigDict, Field, StrictBool, model_validator
 
-from bitfleet.aggregator.api.views import Json
+from bitfleet.aggregator.api.views import Column, Table, View
 from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.rungs.reasons import Blocked
 from bitfleet.aggregator.planner.waits import Why
+from bitfleet.common.number_formats import percent, size
 from bitfleet.common.spelling import spell
 from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.class_names import quoted
 from bitfleet.protocol.classifier.gain import Verdict
 from bitfleet.protocol.model.rungs import RungNamer, with_pixels
 from bitfleet.protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
@@ -30,16 +32,15 @@ def rung_heading(has_rungs: object) -> str:
     return "rung" if has_rungs else "precision"
 
 
-def short_accuracy(record: Json) -> str:
+def short_accuracy(record: ModelAccuracy) -> str:
     """Only a model without any error reads 100%."""
-    value = record["value"]
-    return "" if record.get("has_small_classes") else f"{min(value, 0.99) if value < 1 else 1:.0%}"
+    return "" if record.has_small_classes else f"{min(record.value, 0.99) if record.value < 1 else 1:.0%}"
 
 
 # --- versions ---
 
 
-class ExportView(BaseModel):
+class ExportView(View):
     """A checked ONNX file; fetch it as a blob by its digest."""
 
     precision: str
@@ -50,7 +51,7 @@ class ExportView(BaseModel):
     pictures: int = Field(description="number of pictures on which it matched the integer reference")
 
 
-class NetworkTable(BaseModel):
+class NetworkTable(View):
     """A network as data, for agents in other languages."""
 
     architecture: str
@@ -60,7 +61,7 @@ class NetworkTable(BaseModel):
     profiles: dict[str, list[TensorRow]] = Field(description="the others, by precision")
 
 
-class ClassAccuracyView(BaseModel):
+class ClassAccuracyView(View):
     """The accuracy on one class."""
 
     name: str
@@ -70,7 +71,7 @@ class ClassAccuracyView(BaseModel):
     confused: int = Field(description="how often that mistake occurs")
 
 
-class EvaluationView(BaseModel):
+class EvaluationView(View):
     """A version's accuracy on the devices' pictures, each tested with a classifier that had not seen it.
 
     `right` of `pictures` are the devices' raw counts. `accuracy` and `range` are those of its `accuracy_record`.
@@ -91,7 +92,7 @@ class EvaluationView(BaseModel):
     advice: str = Field(default="", description="which pictures it takes to know the accuracy; empty if none")
 
 
-class ModelView(BaseModel):
+class ModelView(View):
     """A version of the global model."""
 
     version: int
@@ -111,7 +112,7 @@ class ModelView(BaseModel):
     can_restore: bool = Field(default=False, description="it is an earlier version to which you can roll back")
 
 
-class LearningPoint(BaseModel):
+class LearningPoint(View):
     """An evaluated ONNX file, with the fleet's total traffic and energy up to its version."""
 
     version: int
@@ -125,7 +126,7 @@ class LearningPoint(BaseModel):
     energy_mj: float
 
 
-class RunningModel(BaseModel):
+class RunningModel(View):
     """A version that devices run."""
 
     name: str = Field(examples=["ResNet18 W8A8@224"])
@@ -137,19 +138,52 @@ class RunningModel(BaseModel):
     fine_tuned_without: list[str] = Field(default=[], description="its devices whose pictures did not fine-tune it")
 
 
-def model_title(model: Json) -> str:
-    return model["name"] + (", fine-tuned" if model["fine_tuned"] else "")
+def model_title(model: RunningModel) -> str:
+    return model.name + (", fine-tuned" if model.fine_tuned else "")
 
 
-def model_accuracy(model: Json) -> str:
-    record = model["accuracy_record"]
-    return f"accuracy {record['text']}" if record else "accuracy not measured yet"
+def model_accuracy(model: RunningModel) -> str:
+    return f"accuracy {model.accuracy_record.text}" if model.accuracy_record else "accuracy not measured yet"
+
+
+class VersionFile(NamedTuple):
+    """A row of the table of versions."""
+
+    model: ModelView
+    file: ExportView
+
+
+def version_table(models: Sequence[ModelView], heading: str) -> Table[VersionFile]:
+    """List each file of these versions. `heading` is that of `rung_heading`."""
+    columns: list[Column[VersionFile]] = [
+        Column("version", lambda row: str(row.model.version), is_number=True),
+        Column(heading, lambda row: row.file.name or row.file.precision),
+        Column("size", lambda row: size(row.file.model_bytes), is_number=True),
+        Column("accuracy", lambda row: _accuracy(row.model.accuracy_record, row.file.accuracy)),
+        Column("pictures checked", lambda row: str(row.file.pictures), is_number=True),
+        Column("digest", lambda row: "withheld" if row.model.is_withheld else row.file.digest[:16]),
+    ]
+    return Table(columns, [VersionFile(model, file) for model in models for file in model.exports])
+
+
+def _accuracy(record: ModelAccuracy | None, share: float | None) -> str:
+    return record.text if record else percent(share)
+
+
+def findings(evaluation: EvaluationView) -> list[str]:
+    """Describe a model's most common mistakes, and which pictures would help."""
+    sentences = [f"{evaluation.confusions}."] if evaluation.confusions else []
+    if evaluation.advice:
+        sentences.append(evaluation.advice)
+    elif evaluation.wanted:
+        sentences.append(f"More pictures of {quoted(evaluation.wanted)} would help most.")
+    return sentences
 
 
 # --- the ladder ---
 
 
-class RungView(BaseModel):
+class RungView(View):
     """A precision and an input size, with the newest version of it that devices have measured."""
 
     precision: str
@@ -180,7 +214,7 @@ class RungView(BaseModel):
         return f"{self.precision.partition('@')[0]}@{self.pixels}"
 
 
-class RungRequest(BaseModel):
+class RungRequest(View):
     """What to do for a rung besides making it and keeping it up to date."""
 
     model_config = ConfigDict(extra="forbid")
@@ -189,7 +223,7 @@ class RungRequest(BaseModel):
     once: StrictBool = Field(default=False, description="only make it, as for an export; other requests stay")
 
 
-class PlaceView(BaseModel):
+class PlaceView(View):
     """A device on its rung."""
 
     device: str
@@ -201,7 +235,7 @@ class PlaceView(BaseModel):
     picture_budget_mj: float | None = Field(default=None, description="what its budget allows for that")
 
 
-class LadderView(BaseModel):
+class LadderView(View):
     """The rungs from the top, and the first 50 devices. Both are empty if the job trains from scratch."""
 
     rungs: list[RungView]
@@ -214,9 +248,29 @@ class LadderView(BaseModel):
         return rung_namer(self.architecture)(rung)
 
 
-def is_unused(rung: Json) -> bool:
+def ladder_table(ladder: LadderView) -> Table[RungView]:
+    """List the rungs in use. The notes say what each is doing, and name the others."""
+    rungs = [rung for rung in ladder.rungs if not is_unused(rung)]
+    columns: list[Column[RungView]] = [
+        Column(f"{ladder.network} rung".strip(), lambda rung: rung.name, is_wide=True),
+        Column("version", lambda rung: str(rung.version or ""), is_number=True),
+        Column("accuracy", lambda rung: _accuracy(rung.accuracy_record, rung.accuracy)),
+        Column("fine-tuned", lambda rung: "yes" if rung.trained else "no"),
+        Column("mJ/inference", lambda rung: f"{rung.energy_mj:.3g} {rung.source}" if rung.energy_mj else ""),
+        Column("devices", lambda rung: str(rung.devices), is_number=True),
+    ]
+    notes = [rung.activity.text for rung in rungs if rung.activity]
+    notes += not_offered({rung.name: rung.objection for rung in rungs})
+    if for_export := [rung.name for rung in rungs if rung.export_only]:
+        notes.append(f"For export only, since the job's precisions do not list them: {', '.join(for_export)}.")
+    if unused := [rung.name for rung in ladder.rungs if is_unused(rung)]:
+        notes.append(unused_rungs(unused))
+    return Table(columns, rungs, notes)
+
+
+def is_unused(rung: RungView) -> bool:
     """Whether nobody needs a rung of the ladder, and there is nothing to show of it."""
-    return rung["version"] is None and (rung.get("activity") or {}).get("code") == Why.UNUSED
+    return rung.version is None and rung.activity is not None and rung.activity.code is Why.UNUSED
 
 
 def unused_rungs(names: Sequence[str]) -> str:
@@ -234,7 +288,7 @@ def not_offered(objections: Mapping[str, str]) -> list[str]:
 # --- what the fleet adds ---
 
 
-class AccuracyView(BaseModel):
+class AccuracyView(View):
     """An accuracy on validation pictures."""
 
     accuracy: float
@@ -243,7 +297,7 @@ class AccuracyView(BaseModel):
     pictures: int
 
 
-class GainView(BaseModel):
+class GainView(View):
     """What a device or a whole fleet gains, on the same validation pictures. Unknown figures are null."""
 
     alone: AccuracyView | None = Field(default=None, description="of a classifier from the device's own pictures")
@@ -259,10 +313,14 @@ class GainView(BaseModel):
     notes: list[str] = Field(default=[], description="how the figures were measured, and why any are missing")
 
 
+def gain_text(gain: GainView) -> str:
+    return " ".join([gain.summary, *gain.notes])
+
+
 # --- classes ---
 
 
-class ClassView(BaseModel):
+class ClassView(View):
     """A class of a job."""
 
     position: int = Field(description="index of its network output")
@@ -270,7 +328,7 @@ class ClassView(BaseModel):
     pictures: int | None = Field(description="number used to fit the linear classifier; null if it is trained")
 
 
-class DoubtView(BaseModel):
+class DoubtView(View):
     """A class name on a device that was not added automatically."""
 
     name: str
@@ -278,7 +336,7 @@ class DoubtView(BaseModel):
     device: str = Field(description="a device that uses the name")
 
 
-class ClassesView(BaseModel):
+class ClassesView(View):
     """The names of a job's classes."""
 
     names: list[str] = Field(description="in the order of the network's outputs; empty while they are not known")
@@ -292,7 +350,7 @@ class ClassesView(BaseModel):
 ClassName = Annotated[str, Field(max_length=MAX_CLASS_NAME)]
 
 
-class ClassesRequest(BaseModel):
+class ClassesRequest(View):
     """All class names in the order of the network's outputs, or a decision about one name.
 
     Decisions apply only to jobs that add classes automatically. `same_as` merges `name` into another class, and

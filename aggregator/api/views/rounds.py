@@ -1,11 +1,13 @@
 """Rounds with their offers and updates, and fine-tuning runs. The log uses the same words."""
 
+from collections.abc import Sequence
 from typing import Final
 
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bitfleet.aggregator.api.round_results import RoundResult
-from bitfleet.aggregator.api.views import Json
+from bitfleet.aggregator.api.views import Column, State, Table, View
+from bitfleet.aggregator.model_states import TrainingResult, TrainingView
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.common.number_formats import plural, size, span
 from bitfleet.protocol.classifier.gain import Change
@@ -51,7 +53,7 @@ _CHANGES: Final = {
 }
 
 
-class TaskView(BaseModel):
+class TaskView(View):
     """One offer to one device."""
 
     id: str
@@ -69,7 +71,7 @@ class TaskView(BaseModel):
     doubt: str = Field(default="", description="why its update is an outlier; empty if it is not")
 
 
-class RoundView(BaseModel):
+class RoundView(View):
     """One round in a list."""
 
     number: int
@@ -90,7 +92,7 @@ class RoundView(BaseModel):
     result: RoundResult | None = Field(default=None, description="loss, accuracy, bits, bytes and energy, on request")
 
 
-class LeafPart(BaseModel):
+class LeafPart(View):
     """What a leaf aggregator did in a round of its root."""
 
     leaf: str
@@ -112,7 +114,7 @@ class RoundDetail(RoundView):
     has_base_files: bool = Field(default=False, description="whether `base_version` is a released model with files")
 
 
-class UpdateView(BaseModel):
+class UpdateView(View):
     """An accepted or rejected update."""
 
     task: str
@@ -144,46 +146,69 @@ def round_state(state: str, ending: str = "") -> str:
     return ROUTINE_ENDINGS.get(ending) or _STATES.get(state, state)
 
 
+def state_of(row: RoundView) -> State:
+    text = "carried over" if row.is_carried_over else round_state(row.state, row.ending)
+    return State(text, "" if row.ending in ROUTINE_ENDINGS else row.state)
+
+
+def round_table(rounds: Sequence[RoundView]) -> Table[RoundView]:
+    """A root does not see the updates of its leaves, so a round may have no bytes."""
+    columns: list[Column[RoundView]] = [
+        Column("round", lambda row: str(row.number), is_number=True),
+        Column("kind", lambda row: round_kind(row.kind)),
+        Column("state", state_of),
+        Column("base", lambda row: str(row.base_version), is_number=True),
+        Column("updates", lambda row: ", ".join(f"{count} {state}" for state, count in sorted(row.tasks.items()))),
+        Column("bytes up", lambda row: size(row.update_bytes) if row.update_bytes else "", is_number=True),
+        Column("against fp32", _compression, is_number=True),
+        Column("note", lambda row: row.summary, is_wide=True),
+    ]
+    return Table(columns, rounds)
+
+
+def _compression(row: RoundView) -> str:
+    return f"1/{row.update_fp32_bytes / row.update_bytes:.1f}" if row.update_bytes else ""
+
+
 # --- fine-tuning ---
 
 
-def training_title(training: Json, named: RungNamer = str) -> str:
-    rounds = training["rounds"]
+def training_title(training: TrainingView, named: RungNamer = str) -> str:
+    rounds = training.rounds
     which = f"rounds {rounds[0]} to {rounds[-1]}" if len(rounds) > 1 else f"round {rounds[0]}"
-    run = ", second run" if training.get("is_second_run") else ""
-    return f"{', '.join(map(named, training['rungs']))}{run}, {which}"
+    run = ", second run" if training.is_second_run else ""
+    return f"{', '.join(map(named, training.rungs))}{run}, {which}"
 
 
-def training_state(training: Json) -> str:
-    state: str = training["state"].replace("-", " ")
-    done = len(training["steps"])
-    planned = training["steps_planned"]
+def training_state(training: TrainingView) -> str:
+    state = "paused" if training.is_paused else training.state.replace("-", " ")
+    done = len(training.steps)
+    planned = training.steps_planned
     return f"{state}, after {done} of {plural(planned, 'step')}" if 0 < done < planned else state
 
 
-def accuracy_change(result: Json) -> str:
-    verdict = _CHANGES[result["change"]]
-    if result.get("accuracy_after"):
-        before, after = (result[key] for key in ("accuracy_before", "accuracy_after"))
-        return f"{before['figure']} → {after['text']}: {verdict}"
-    if result["pictures_before"] != result["pictures"]:
-        return f"not measured on the same pictures; the validation score says: {result['outcome']}"
-    points = round(100 * (result["after"] - result["before"]))
-    return f"{points:+} points on {plural(result['pictures'], 'validation picture')}: {verdict}"
+def accuracy_change(result: TrainingResult) -> str:
+    verdict = _CHANGES[result.change]
+    if result.accuracy_before and result.accuracy_after:
+        return f"{result.accuracy_before.figure} → {result.accuracy_after.text}: {verdict}"
+    if result.pictures_before != result.pictures:
+        return f"not measured on the same pictures; the validation score says: {result.outcome}"
+    points = round(100 * (result.after - result.before))
+    return f"{points:+} points on {plural(result.pictures, 'validation picture')}: {verdict}"
 
 
-def training_facts(training: Json, named: RungNamer = str) -> dict[str, str]:
+def training_facts(training: TrainingView, named: RungNamer = str) -> dict[str, str]:
     """Return what is known of a training, by label."""
     return training_results(training, named) | training_costs(training)
 
 
-def training_results(training: Json, named: RungNamer = str) -> dict[str, str]:
+def training_results(training: TrainingView, named: RungNamer = str) -> dict[str, str]:
     facts = {}
-    for result in training["results"]:
-        facts[_result_label(result["rung"], training["rungs"], named)] = accuracy_change(result)
-    if training["is_unproven"]:
+    for result in training.results:
+        facts[_result_label(result.rung, training.rungs, named)] = accuracy_change(result)
+    if training.is_unproven:
         facts["Note"] = f"{UNPROVEN}."
-    elif any(result["change"] == Change.TOO_FEW for result in training["results"]):
+    elif any(result.change == Change.TOO_FEW for result in training.results):
         facts["Note"] = f"{MORE_PICTURES}."
     return facts
 
@@ -194,16 +219,16 @@ def _result_label(rung: str, trained: list[str], named: RungNamer) -> str:
     return named(rung) if len(trained) > 1 else "Accuracy"
 
 
-def training_costs(training: Json) -> dict[str, str]:
+def training_costs(training: TrainingView) -> dict[str, str]:
     facts = {}
-    if losses := [f"{step['loss']:.2f}" for step in training["steps"] if step["loss"] is not None]:
+    if losses := [f"{step.loss:.2f}" for step in training.steps if step.loss is not None]:
         facts["Loss"] = ", ".join(losses)
-    if training["ended_at"]:
-        facts["Time"] = span(training["ended_at"] - training["began_at"])
-    cost = training["cost"]
+    if training.ended_at:
+        facts["Time"] = span(training.ended_at - training.began_at)
+    cost = training.cost
     if cost is None:
         facts["Cost"] = "not recorded"
-    elif cost["sent_bytes"]:
-        facts["Energy"] = f"{cost['energy_mj'] / MJ_PER_J:,.1f} J on all devices, {cost['energy_source']}"
-        facts["Traffic"] = f"devices sent {size(cost['sent_bytes'])} and received {size(cost['received_bytes'])}"
+    elif cost.sent_bytes:
+        facts["Energy"] = f"{cost.energy_mj / MJ_PER_J:,.1f} J on all devices, {cost.energy_source}"
+        facts["Traffic"] = f"devices sent {size(cost.sent_bytes)} and received {size(cost.received_bytes)}"
     return facts

@@ -113,7 +113,7 @@ def _accompany(data: Path | None, service: "Service", stopping: Event) -> None:
 def _invite(server: Client, *, has_page: bool, url: str) -> None:
     """`url` is the address for other machines, if the settings have one. The owner's browser may be on one too."""
     url = url or url_for_devices(server.url)
-    token = server.post("/tokens", {"note": "printed by serve"})["token"]
+    token = server.join_token(note="printed by serve")
     if has_page:
         say(f"Sign in to the web page, within 15 minutes ('{spell('open')}' makes a new link):")
         say(f"  {server.sign_in_link(url if url.startswith('https:') else '')}")
@@ -124,7 +124,7 @@ def _invite(server: Client, *, has_page: bool, url: str) -> None:
 
 def _run_agent(server: Client, data: Path, state: Path, stopping: Event) -> None:
     """Run an agent until the service stops. It gets a token at every start, in case TLS was turned on or off."""
-    token = server.post("/tokens", {"ttl_s": 600, "note": "the agent of serve --data"})["token"]
+    token = server.join_token(ttl_s=600, note="the agent of serve --data")
     agent = [sys.executable, "-P", "-m", "bitfleet", "run", "--aggregator", server.url, "--token", "-"]
     agent += ["--state", str(state), "--data", str(data.absolute())]
     with subprocess.Popen(

@@ -40,10 +40,8 @@ def _of(module: str, names: str, **renamed: str) -> dict[str, str]:
 
 _A: Final = "bitfleet.aggregator.commands"
 _DEVICE: Final = (
-    _of(
-        f"{_A}.devices", "explain rung logs rename group quarantine release revoke forget cancel_change", list="devices"
-    )
-    | _of(f"{_A}.energy", "energy training_budget")
+    _of(f"{_A}.devices", "explain logs energy", list="devices")
+    | _of(f"{_A}.changes", "rung rename group quarantine release revoke forget cancel_change training_budget")
     | _of(f"{_A}.users", "applicants approve reject tokens")
     | _of(f"{_A}.agents", "agents")
 )
@@ -56,12 +54,11 @@ _MODEL: Final = (
     | _of("bitfleet.export.commands.weights", "calibrate")
     | _of(f"{_A}.plan", "mixed")
 )
-_JOB: Final = _of(f"{_A}.jobs", "add remove", list="jobs") | _of(f"{_A}.rounds", "rounds pause resume abort privacy")
+_JOB: Final = _of(f"{_A}.jobs", "add remove rounds pause resume abort privacy", list="jobs")
 _SERVICE: Final = (
     _of("bitfleet.commands.service", "install uninstall")
     | _of(f"{_A}.backup", "backup restore_backup storage")
-    | _of(f"{_A}.users", "user")
-    | _of(f"{_A}.audit", "audit")
+    | _of(f"{_A}.users", "user audit")
     | _of(f"{_A}.serve", "notify_test")
     | _of(f"{_A}.broker", "broker_config")
     | _of(f"{_A}.fleet", "leaves")
@@ -93,7 +90,7 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "status": Entry(FLEET, "Show the fleet's health.", "aggregator", f"{_A}.fleet:status"),
     "explain": Entry(FLEET, "Explain why a device runs its model.", "aggregator", f"{_A}.devices:explain"),
     "doctor": Entry(FLEET, "Check this device, and suggest fixes.", "edge", "bitfleet.edge.commands.agent:doctor"),
-    "budget": Entry(FLEET, "Limit a device's energy.", "aggregator", f"{_A}.energy:budget"),
+    "budget": Entry(FLEET, "Limit a device's energy.", "aggregator", f"{_A}.changes:budget"),
     "export": Entry(FLEET, "Write ONNX files for devices, or at any precision.", "aggregator", f"{_A}.export:export"),
     "device": Entry(MORE, "List, group, update and remove devices.", "aggregator", _DEVICE),
     "model": Entry(MORE, "Manage versions, classes and model files.", "aggregator", _MODEL),

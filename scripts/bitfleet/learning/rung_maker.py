@@ -94,9 +94,9 @@ class TaskCosts:
         tasks = [each for each in self._tasks if each.offer.round in found.rounds]
         models = {each.offer.newest.digest: each.offer.newest.payload_bytes for each in tasks}
         own = next((each for each in found.results if each.rung == rung), None)
-        changes = [f"{named(each.rung)}: {accuracy_change(each.model_dump())}" for each in found.results]
+        changes = [f"{named(each.rung)}: {accuracy_change(each)}" for each in found.results]
         sentences = changes or [named(rung)]
-        sentences[0] += f"; {'second run, ' if found.is_second_run else ''}{training_state(found.model_dump())}"
+        sentences[0] += f"; {'second run, ' if found.is_second_run else ''}{training_state(found)}"
         is_tested = self._has_test_pictures and found.state is TrainingState.IN_USE
         if found.is_unproven and not is_tested:
             sentences.append(UNPROVEN)

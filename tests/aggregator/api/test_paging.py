@@ -13,7 +13,8 @@ from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, client_of,
 from support.fleets.fleet import Fleet
 
 from bitfleet.aggregator.api.client import Client, ClientError, following
-from bitfleet.aggregator.commands.rounds import round_table
+from bitfleet.aggregator.api.views.rounds import RoundView, round_table
+from bitfleet.aggregator.commands.console import drawn
 from bitfleet.aggregator.storage.tables import Device, Energy, Model, Round, RoundState, Task, TaskState, Update
 
 LISTS = {
@@ -102,7 +103,7 @@ def test_the_command_line_follows_every_page(http: httpx.Client) -> None:
     found = client.every("/rounds?limit=2")
     assert [row["number"] for row in found] == list(ROUNDS)
     console = Console(width=200, file=(shown := io.StringIO()))
-    console.print(round_table(found))
+    console.print(drawn(round_table([RoundView(**row) for row in found])))
     _, *lines = shown.getvalue().splitlines()
     assert [int(line.split()[0]) for line in lines] == list(ROUNDS)
     with pytest.raises(ClientError, match="limit"):

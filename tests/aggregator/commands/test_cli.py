@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from rich.console import Console
+from rich.console import Console, Group
 from support.commands.in_process import app
 from support.fleets.api_contexts import served
 from support.fleets.fleet import Fleet
@@ -27,9 +27,10 @@ from typer.testing import CliRunner
 from bitfleet.aggregator.api.app import MAX_BODY_BYTES
 from bitfleet.aggregator.api.client import DEFAULT_URL, Client, ClientError, find
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.commands.devices import device_table
-from bitfleet.aggregator.commands.fleet import _problems
+from bitfleet.aggregator.api.views.models import ExportView, ModelView
+from bitfleet.aggregator.commands.fleet import _problems, first_device
 from bitfleet.aggregator.commands.models import download_newest
+from bitfleet.aggregator.problems import Kind, Problem, Severity
 from bitfleet.aggregator.storage.state_dir import Endpoint, admin_token, write_endpoint
 from bitfleet.aggregator.storage.tables import Bundle, Device
 from bitfleet.common.number_formats import size
@@ -198,9 +199,11 @@ def test_the_newest_models_can_be_fetched(state: Path, tmp_path: Path) -> None:
 
 
 def test_files_are_named_only_after_precisions(tmp_path: Path) -> None:
-    export = {"precision": "../../x", "digest": "0" * 64}
+    export = ExportView.model_construct(precision="../../x", digest="0" * 64)
     with pytest.raises(ProtocolError, match="x"):
-        download_newest(cast("Client", None), {"version": 1, "exports": [export]}, tmp_path / "models")
+        download_newest(
+            cast("Client", None), ModelView.model_construct(version=1, exports=[export]), tmp_path / "models"
+        )
     assert not list(tmp_path.iterdir())
 
 
@@ -216,7 +219,7 @@ def test_the_weights_that_are_fetched_are_those_of_the_model(state: Path, tmp_pa
 
 def test_a_precision_is_explained_in_a_sentence_and_in_figures(state: Path) -> None:
     text = said(state, "explain", "pi-1", "--verbose")
-    assert "pi-1 runs W8A8: the most accurate model" in text
+    assert "pi-1 has no model yet, and gets W8A8: the most accurate model" in text
     assert "modelled" in text
     assert told(state, "explain", "pi-1")["decision"]["needs"][0]["precision"] == "W8A8"
 
@@ -362,7 +365,7 @@ def test_a_rollback_adds_no_round_beyond_the_last(state: Path) -> None:
 
 def test_a_fleet_without_devices_says_how_the_first_one_joins() -> None:
     told = io.StringIO()
-    Console(file=told, width=80).print(device_table([], "http://127.0.0.1:8700"))
+    Console(file=told, width=80).print(Group(*first_device("http://127.0.0.1:8700")))
     assert "bitfleet token\n" in told.getvalue()
     assert "bitfleet agent join --aggregator http://127.0.0.1:8700 --token TOKEN\n" in told.getvalue()
     assert "started with --lan" in " ".join(told.getvalue().split())
@@ -492,8 +495,8 @@ def test_open_says_where_the_page_is(state: Path, monkeypatch: pytest.MonkeyPatc
     ],
 )
 def test_advice_from_a_leaf_names_the_leaf_unless_it_is_typed_on_a_device(command: str, added: str) -> None:
-    problem = {"severity": "warning", "summary": "", "remedy": "", "since": 0, "until": 0, "leaf": "north"}
-    *_, line = _problems([problem | {"command": command}], "http://root")
+    problem = Problem(Kind.OFFLINE, Severity.WARNING, "", command=command, leaf="north")
+    *_, line = _problems([problem], "http://root")
     assert line.plain.strip() == command + added
 
 

@@ -44,7 +44,7 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
         return done.stdout
 
     # why a device has its precision
-    assert "pi-1 runs W" in (text := say("explain", "pi-1", "--verbose"))
+    assert "pi-1 has no model yet, and gets W" in (text := say("explain", "pi-1", "--verbose"))
     assert re.search(r"W8A8 +[\d.]+ +modelled", text), "a plain table, like all others"
     # a larger budget
     assert say("budget", "pi-1", "16") == (

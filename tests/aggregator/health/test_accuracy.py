@@ -42,7 +42,7 @@ def status(fleet: Fleet) -> StatusView:
 def printed(fleet: Fleet, *, every: bool = False) -> list[str]:
     console = Console(width=400)
     with console.capture() as capture:
-        console.print(status_table(status(fleet).model_dump(), every=every))
+        console.print(status_table(status(fleet), every=every))
     return capture.get().splitlines()
 
 

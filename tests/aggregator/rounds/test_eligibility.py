@@ -204,24 +204,24 @@ def test_status_explain_log_and_list_say_the_same(open_fleet: Opener, caplog: py
         f"device a is not asked to train: {reason}; to change this: {command}"
     ], "once, not in every round"
     with fleet.context.store.reading() as session:
-        status = status_view(session, fleet.context, "").model_dump()
+        status = status_view(session, fleet.context, "")
         listed = device_views(session, fleet.shared).rows
     told = f"{reason}. To change this: {command}"
     assert f"a is not asked to train: {told}" in printed(status_table(status))
-    explained = printed(explanation(detail(fleet, "a").model_dump()))
+    explained = printed(explanation(detail(fleet, "a")))
     assert f"It is not asked to train: {told}" in explained
     assert "It trains everything" not in explained
     assert [row.not_asked and row.not_asked.reason for row in listed] == [reason, None]
     device_changes.set_training_budget(fleet.shared, "a", None)
     play(fleet, 1)
     assert caplog.records[-1].getMessage() == "device a can be asked to train again"
-    assert "It trains everything." in printed(explanation(detail(fleet, "a").model_dump(), verbose=True))
+    assert "It trains everything." in printed(explanation(detail(fleet, "a"), verbose=True))
 
 
 def test_the_duration_is_given_in_words() -> None:
-    exclusion = {"reason": "it rests", "remedy": "", "since": 1000.0, "until": 1000.0 + 5 * 3600.0}
+    exclusion = Exclusion("declined", "it rests", since=1000.0, until=1000.0 + 5 * 3600.0)
     assert not_asked(exclusion, 1000.0 + 2 * 3600.0) == "it rests (for 2 h, ends in 3 h)."
-    assert not_asked(exclusion | {"since": 0.0, "until": 0.0}, 2000.0) == "it rests."
+    assert not_asked(Exclusion("declined", "it rests"), 2000.0) == "it rests."
 
 
 @pytest.mark.scenario

@@ -11,8 +11,8 @@ from bitfleet.aggregator import health
 from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.api.queries.devices import device_detail, live_views
 from bitfleet.aggregator.api.queries.energy import account_views
+from bitfleet.aggregator.api.queries.state_folder import limit_warnings
 from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetBudget
-from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.dashboard import energy
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.health import Kind, Problem, Severity
@@ -99,7 +99,7 @@ def test_export_warns_of_a_file_over_the_budget_although_the_fleet_raises_no_ala
     set_budget(ladder, 1700)
     assert ladder.fleet.device("a").choice.feasible
     with ladder.fleet.context.store.reading() as session:
-        assert _over_limits(session)["a"].startswith("its file does not fit")
+        assert limit_warnings(session)["a"].startswith("its file does not fit")
 
 
 @pytest.mark.scenario

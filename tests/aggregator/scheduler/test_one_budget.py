@@ -10,8 +10,8 @@ from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.api.queries.devices import device_detail
+from bitfleet.aggregator.api.queries.state_folder import limit_warnings
 from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetBudget
-from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.planner.bits import choice
@@ -93,10 +93,10 @@ def test_the_idle_power_that_an_owner_states_is_planned_with(zero: Ladder) -> No
 def test_export_warns_until_the_rung_that_fits_is_ready(zero: Ladder) -> None:
     set_budget(zero, "a", 60)
     with zero.fleet.context.store.reading() as session:
-        assert _over_limits(session)["a"].startswith("its file does not fit yet: W4A4@8 fits its limits")
+        assert limit_warnings(session)["a"].startswith("its file does not fit yet: W4A4@8 fits its limits")
     zero.rest()
     with zero.fleet.context.store.reading() as session:
-        assert not _over_limits(session)
+        assert not limit_warnings(session)
 
 
 @pytest.mark.scenario

@@ -70,7 +70,7 @@ def test_if_all_are_poor_they_save_up_and_the_pause_is_shown(open_fleet: Opener)
         live = live_views(session, fleet.context)
     assert now.left_s is None
     assert f"a is at 47% of this step: {SAVING_ENERGY}" in str(drawn(lambda: now_card.show(now, "", rungs)))
-    assert doing(live[0].model_dump()) == "paused for energy"
+    assert doing(live[0]) == "paused for energy"
 
 
 @pytest.mark.parametrize(("older", "is_round_paused"), [("", False), ("", True), ("a", False)])

@@ -21,7 +21,8 @@ from support.servers.programs import needs
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.server.metrics import Metrics
-from bitfleet.aggregator.transport.certificates import AUTHORITY, Keyring
+from bitfleet.aggregator.storage.state_dir import AUTHORITY
+from bitfleet.aggregator.transport.certificates import Keyring
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux]
 HOST = "127.0.0.2"

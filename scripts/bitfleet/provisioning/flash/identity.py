@@ -62,10 +62,9 @@ class Fleet:
 
     def join_token(self, *, days: float, group: str, note: str) -> str:
         """Request a token for one device."""
-        body = {"uses": 1, "ttl_s": days * 86_400, "group": group, "note": note}
         try:
             server = find(self.from_here, _state(self.environment), self.environment)
-            return str(server.post("/tokens", body)["token"])
+            return server.join_token(ttl_s=days * 86_400, group=group, note=note)
         except ClientError as error:
             raise FlashError(
                 f"no join token: {error}. On another machine than the aggregator's, give --token, or set BITFLEET_TOKEN"

@@ -12,7 +12,7 @@ from support.inputs.strategies import SHALLOW, random_tensors
 
 from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.api.queries.fleet import privacy_view
-from bitfleet.aggregator.commands.rounds import privacy_account
+from bitfleet.aggregator.commands.jobs import privacy_account
 from bitfleet.aggregator.jobs import privacy
 from bitfleet.aggregator.jobs.checked import Private
 from bitfleet.aggregator.storage.backup import back_up, restore
@@ -204,7 +204,7 @@ def test_the_privacy_account_is_explained_in_words(open_fleet):
     assert after.summary.endswith("of 20 is spent after 2 rounds. 0 more rounds fit the budget.")
     assert "correct in at most" in after.meaning
     console = Console(width=400, file=StringIO(), record=True)
-    console.print(privacy_account(after.model_dump()))
+    console.print(privacy_account(after))
     lines = console.export_text().splitlines()
     assert lines[0] == after.summary
     assert lines[-len(after.assumptions) :] == [f"- {each}" for each in after.assumptions]

@@ -11,8 +11,8 @@ from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.state_folder import limit_warnings
 from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetRung
-from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.planner.rungs import advice
@@ -64,10 +64,10 @@ def test_a_fixed_rung_wins_over_the_budget_with_a_warning(ladder: Ladder) -> Non
     ladder.rest()
     (problem,) = alarms(ladder)
     assert (ladder.runs("a"), problem.kind) == ("W8A8", Kind.BUDGET)
-    assert problem.summary.endswith("which needs 100 and exceeds its budget of 60 J a day")
+    assert problem.summary.endswith("which needs 100 J and exceeds its budget of 60 J a day")
     assert problem.remedy.endswith("device rung a auto")
     with ladder.fleet.context.store.reading() as session:
-        assert not _over_limits(session)
+        assert not limit_warnings(session)
 
 
 def test_the_command_fixes_the_rung_of_a_group(ladder: Ladder) -> None:

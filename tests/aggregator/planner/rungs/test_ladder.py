@@ -46,7 +46,7 @@ def explained(ladder: Ladder, name: str) -> str:
     with ladder.fleet.context.store.reading() as session:
         device = device_detail(session, ladder.fleet.shared, name)
     printed = Console(file=StringIO(), width=200)
-    printed.print(explanation(device.model_dump(mode="json"), verbose=True))
+    printed.print(explanation(device, verbose=True))
     return printed.file.getvalue()
 
 

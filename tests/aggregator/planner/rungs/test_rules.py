@@ -66,7 +66,7 @@ class TestOfOneDevice:
     def test_the_reason_gives_the_budget_and_what_the_next_precision_needs(self, policy: Policy) -> None:
         decision = one(policy, member(268.0))
         assert names([decision]) == ["W2A8"]
-        assert decision.reason == "the most accurate model within its budget of 268 J a day, while W4A8 needs 308"
+        assert decision.reason == "the most accurate model within its budget of 268 J a day, while W4A8 needs 308 J"
 
     def test_unmeasured_costs_are_labelled_as_modelled_or_predicted(self, policy: Policy) -> None:
         pi = member(3.0, costs={}, latency_ms={"W8A8": 0.04}, processor="Raspberry Pi 4 Model B Rev 1.4")
@@ -152,7 +152,7 @@ class TestOfOneDevice:
         assert (names([decision]), decision.feasible) == (["W1A8"], False)
         assert (
             decision.reason
-            == "nothing fits its budget of 10 J a day; this model needs 75, and no other comes much closer"
+            == "nothing fits its budget of 10 J a day; this model needs 75 J, and no other comes much closer"
         )
         assert decision.inputs["smallest_j_per_day"] == 75.0
 
@@ -169,7 +169,7 @@ class TestOfOneDevice:
         slow = member(limits=Limits(latency_ms=20.0), latency_ms={"W8A8": 31.0})
         decision = one(policy, slow)
         assert (names([decision]), decision.feasible) == (["W4A8"], True)
-        assert decision.reason == "the most accurate model within its latency limit of 20 ms, while W8A8 needs 31"
+        assert decision.reason == "the most accurate model within its latency limit of 20 ms, while W8A8 needs 31 ms"
 
     def test_a_memory_limit_has_its_own_explanation(self, policy: Policy) -> None:
         wide, narrow = (option.memory_bytes for option in options_of(COMMON, member())[:2])
@@ -372,7 +372,9 @@ def test_a_change_without_enough_margin_is_explained() -> None:
     narrow = Previous("W2A8", "", 0, device.limits, DAILY)
     decision = one(Program(), replace(device, previous=narrow))
     assert names([decision]) == ["W2A8"]
-    assert decision.reason == "W4A8 needs 308 of its budget of 311 J a day, which leaves too little to spare for a move"
+    assert (
+        decision.reason == "W4A8 needs 308 J of its budget of 311 J a day, which leaves too little to spare for a move"
+    )
 
 
 def test_a_change_with_little_gain_is_not_made() -> None:

@@ -14,7 +14,7 @@ from bitfleet.aggregator import health
 from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.api.queries.devices import device_detail, live_views
 from bitfleet.aggregator.api.views.changes import SetBudget, SetRung
-from bitfleet.aggregator.commands import fleet as status_command
+from bitfleet.aggregator.api.views.devices import planned_against_limit
 from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.dashboard.day import show_day
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
@@ -102,15 +102,15 @@ def test_every_screen_has_the_same_day(open_fleet: Opener) -> None:
         (live,) = live_views(session, ladder.fleet.context)
     assert live.planned_j_per_day == device.planned_j_per_day == device.day.planned_j == 7500
     assert live.used_j_per_day == device.used_j_per_day == device.day.used_j == pytest.approx(7740)
-    assert printed(explanation(device.model_dump())).startswith(
+    assert printed(explanation(device)).startswith(
         """\
-a runs W4A4@8: the most accurate model within its budget of 9,000 J a day, while W8A8@8 needs 13,500.
+a runs W4A4@8: the most accurate model within its budget of 9,000 J a day, while W8A8@8 needs 13,500 J.
 """
     )
-    rows = [line.split() for line in printed(explanation(device.model_dump())).splitlines()]
+    rows = [line.split() for line in printed(explanation(device)).splitlines()]
     assert ["reading", "pictures", "3,000", "3,360"] in rows
     assert ["total", "7,500", "7,740", "of", "9,000"] in rows
     assert ["W8A8@8", "96%", "13,500", "over", "the", "budget"] in rows
-    assert status_command.DEVICES["J a day"](live.model_dump()) == "7,500 of 9,000"
+    assert planned_against_limit(live) == "7,500 of 9,000"
     page = str(drawn(lambda: show_day(device.day, device.used_j_per_day)))
     assert all(text in page for text in ("Planned: 7,500 J a day", "Used: 7,740 J a day", "budget 9,000 J"))

@@ -93,9 +93,9 @@ def test_a_slightly_larger_budget_does_not_cost_a_device_the_rung_that_it_was_le
 @pytest.mark.parametrize(
     ("percents", "rungs", "reason"),
     [
-        ((96, 96, 96), ["W8A8", "W1A4"], "needs 1,020, and no other comes much closer"),
-        ((90, 96, 80), ["W8A8", "W4A4"], "needs 1,040, but W1A4@8 measures lower and saves little"),
-        ((96, 92, 88), ["W8A8"], "needs 1,100, but W1A4@8 measures lower and saves little"),
+        ((96, 96, 96), ["W8A8", "W1A4"], "needs 1,020 J, and no other comes much closer"),
+        ((90, 96, 80), ["W8A8", "W4A4"], "needs 1,040 J, but W1A4@8 measures lower and saves little"),
+        ((96, 92, 88), ["W8A8"], "needs 1,100 J, but W1A4@8 measures lower and saves little"),
     ],
 )
 def test_if_nothing_fits_only_a_better_measurement_keeps_a_device_on_a_dearer_rung(

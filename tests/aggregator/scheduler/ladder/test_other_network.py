@@ -6,11 +6,12 @@ import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator import config, devices
+from bitfleet.aggregator import config, devices, health
 from bitfleet.aggregator.api.control import device_changes
 from bitfleet.aggregator.api.queries.devices import device_detail
 from bitfleet.aggregator.api.views.changes import SetBudget
 from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.problems import Kind
 from bitfleet.protocol.model.rungs import LISTED_FAMILIES
 
 
@@ -65,3 +66,16 @@ def test_boards_that_are_too_small_to_fine_tune(ladder: Ladder) -> None:
     assert "MobileNetV2 needs less, and a could fine-tune it" in advice(ladder)
     ladder.join("b", memory_bytes=4 << 30)
     assert advice(ladder) == ""
+
+
+def test_a_fixed_rung_gets_the_advice_of_the_problem_and_no_other_network(ladder: Ladder) -> None:
+    ladder.join("a")
+    device_changes.set_budget(ladder.fleet.shared, "a", 50.0)
+    assert "MobileNetV2" in advice(ladder)
+    device_changes.set_rung(ladder.fleet.shared, "a", "W8A8")
+    with ladder.fleet.context.store.reading() as session:
+        device = device_detail(session, ladder.fleet.shared, "a")
+        (problem,) = [each for each in health.current(session, ladder.fleet.shared) if each.kind is Kind.BUDGET]
+    assert device.network_advice == ""
+    assert device.notes[-1] == problem.remedy
+    assert problem.remedy.endswith("device rung a auto")

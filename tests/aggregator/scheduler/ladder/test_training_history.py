@@ -53,7 +53,7 @@ def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
     assert found.cost.received_bytes == broadcast + 8 * 1000
     with client_of(api_context_of(ladder.fleet)) as http:
         told = " ".join(run_command(http, "rounds").split())
-    for words in ("fine-tuning paused", "fine-tuned W8A8@8, step 4 of 4", "fitted the classifier", ": in use"):
+    for words in ("fine-tuning carried over", "fine-tuned W8A8@8, step 4 of 4", "fitted the classifier", ": in use"):
         assert words in told
     assert [words for words in ("aborted", "is being", "goes on") if words in told] == []
     for text in (told, str(drawn(lambda: card.show([found], {})))):
@@ -62,7 +62,7 @@ def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
 
     with ladder.fleet.context.store.transaction() as session:  # as an earlier release has stored it
         history.remove_totals(session, session.job, found.rounds)
-    assert list(training_facts(trainings(ladder)[0].model_dump())) == ["Time", "Cost"]
+    assert list(training_facts(trainings(ladder)[0])) == ["Time", "Cost"]
 
 
 @pytest.mark.scenario

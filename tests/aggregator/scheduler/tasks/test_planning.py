@@ -133,7 +133,7 @@ def test_a_device_above_its_latency_limit_gets_another_precision(fleet: Fleet) -
     a.say_birth(max_latency_ms=20.0, costs=(slow,))
     device = fleet.device("a")
     assert device.precision == "W4A8"
-    assert device.reason == "the most accurate model within its latency limit of 20 ms, while W8A8 needs 31"
+    assert device.reason == "the most accurate model within its latency limit of 20 ms, while W8A8 needs 31 ms"
     a.say_birth(max_latency_ms=0.0)
     assert fleet.device("a").precision == "W8A8"
 
