@@ -19,9 +19,9 @@ from bitfleet.common.status_line import status_line
 from bitfleet.common.terminal import console, say, say_note
 from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import PICTURES, pictures_of, split_column
-from bitfleet.datasets.labelled_files import MAX_FILES, labelled_files
+from bitfleet.datasets.labelled_files import labelled_files
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.datasets.source_layout import is_sorted, read_layout, unlabelled_files
+from bitfleet.datasets.source_layout import MAX_FILES, is_sorted, read_layout, unlabelled_files
 from bitfleet.edge.camera.similarity import worth_labelling
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path
