@@ -29,9 +29,13 @@ from bitfleet.protocol.wire.messages import REASON, AgentOffer
 from bitfleet.protocol.wire.release import check_release, release_order
 from bitfleet.protocol.wire.signing import VerifyKey
 
+log = logging.getLogger(__name__)
+
 SELF_TEST_S: Final = 120.0
 """A Raspberry Pi 3 loads the libraries in ten seconds, or thirty from a slow card."""
 POLL_S: Final = 0.2
+RETRY_S: Final = 600.0
+"""The delay before retrying a failed download."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,12 +146,6 @@ class Updater:
 
 def _how(code: int) -> str:
     return signal.Signals(-code).name if code < 0 else f"exit code {code}"
-
-
-log = logging.getLogger(__name__)
-
-RETRY_S: Final = 600.0
-"""The delay before retrying a failed download."""
 
 
 class AgentUpdate:

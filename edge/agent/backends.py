@@ -46,35 +46,11 @@ from bitfleet.protocol.costs.backends import CPU, Choice, choose
 from bitfleet.protocol.costs.picture_price import BookedPrice, scale_timing
 from bitfleet.protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, Cost
 
-FIRST_PAUSE_S: Final = 300.0
-LONGEST_PAUSE_S: Final = 86_400.0
-"""The pause doubles up to this, so that a board that is always busy does not keep timing."""
-
-
-@dataclass
-class Retiming:
-    """The schedule for one kind of timing."""
-
-    due_s: float = inf
-    pause_s: float = FIRST_PAUSE_S
-
-    @property
-    def is_due(self) -> bool:
-        return time.monotonic() >= self.due_s
-
-    def postpone(self) -> None:
-        """Call this before each timing, so that one that fails is not repeated at once."""
-        self.due_s = time.monotonic() + self.pause_s
-        self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S)
-
-    def cancel(self) -> None:
-        """Call this after a timing that was not disturbed."""
-        self.due_s = inf
-        self.pause_s = FIRST_PAUSE_S
-
-
 log = logging.getLogger(__name__)
 
+FIRST_RETIMING_S: Final = 300.0
+LONGEST_RETIMING_S: Final = 86_400.0
+"""The pause doubles up to this, so that a board that is always busy does not keep timing."""
 AGAIN_S: Final = 3600.0
 """How long measurements are reused for new models, and how long a provider that has failed waits for another trial."""
 OLD_S: Final = 86_400.0
@@ -83,6 +59,28 @@ WINDOW_S: Final = 0.3
 CALLS: Final = 5
 ENGINES_KEPT: Final = 6
 FAULT: Final = "provider"
+
+
+@dataclass
+class Retiming:
+    """When the agent repeats a timing that other programs have disturbed."""
+
+    due_s: float = inf
+    pause_s: float = FIRST_RETIMING_S
+
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() >= self.due_s
+
+    def postpone(self) -> None:
+        """Call this before each timing, so that one that fails is not repeated at once."""
+        self.due_s = time.monotonic() + self.pause_s
+        self.pause_s = min(2 * self.pause_s, LONGEST_RETIMING_S)
+
+    def cancel(self) -> None:
+        """Call this after a timing that was not disturbed."""
+        self.due_s = inf
+        self.pause_s = FIRST_RETIMING_S
 
 
 class Backends:

@@ -26,6 +26,12 @@ from bitfleet.protocol.wire.spending import Spending, Use
 
 READ_EVERY_S: Final = SAVE_EVERY_S / 2
 """Each reading makes a meter take samples faster for a while."""
+WORKING_S: Final = 0.5
+WAITING_S: Final = 60.0
+"""How often the account is read. That takes about a millisecond."""
+LIMIT_S: Final = 120.0
+"""How often the limit follows the battery's charge and the idle power."""
+_BYTES_PER_MB: Final = 1e6
 
 
 class AgentAccount(ProcessAccount):
@@ -89,14 +95,6 @@ class AgentAccount(ProcessAccount):
         if self._meter.description.coverage is Coverage.PART:
             return totals.above_idle_mj + totals.idle_mj
         return totals.above_idle_mj
-
-
-WORKING_S: Final = 0.5
-WAITING_S: Final = 60.0
-"""How often the account is read. That takes about a millisecond."""
-LIMIT_S: Final = 120.0
-"""How often the limit follows the battery's charge and the idle power."""
-_BYTES_PER_MB: Final = 1e6
 
 
 class Budgeting:

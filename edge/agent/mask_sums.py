@@ -36,9 +36,15 @@ from bitfleet.protocol.wire.membership import read_roster
 from bitfleet.protocol.wire.messages import REASON, Decline, DeclineReason, EnergySource, Manifest, MaskRequest
 from bitfleet.protocol.wire.topics import check_name
 
+log = logging.getLogger(__name__)
+
 KEY_FILE: Final = "key"
 LIST_FILE: Final = "opened"
 _LINE: Final = re.compile(r"([0-9a-f]{32}) ([0-9a-f]{64})", re.ASCII)
+RETRY_S: Final = 10.0
+"""The delay before retrying after a temporary error, such as a full disk or a failed download."""
+MOST_NAMED: Final = 500
+"""The most devices named in a rejection. The rest are named when the aggregator asks again."""
 
 
 class OpenedRounds:
@@ -94,14 +100,6 @@ def _read_rounds(path: Path, public: bytes) -> dict[bytes, bytes]:
     if None in found:
         raise ValueError(f"{path}: line {found.index(None) + 2} is damaged")
     return {bytes.fromhex(match[1]): bytes.fromhex(match[2]) for match in found if match}
-
-
-log = logging.getLogger(__name__)
-
-RETRY_S: Final = 10.0
-"""The delay before retrying after a temporary error, such as a full disk or a failed download."""
-MOST_NAMED: Final = 500
-"""The most devices named in a rejection. The rest are named when the aggregator asks again."""
 
 
 class MaskSums:

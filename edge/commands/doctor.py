@@ -77,6 +77,7 @@ JETSON_PREFIX: Final = "/opt/bitfleet"
 
 
 def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
+    """Say how PyTorch is added to this kind of installation, or that it cannot be."""
     if "BITFLEET_LAUNCHER" in os.environ or is_container_image():
         return "cards, the Debian package and containers cannot use PyTorch: remove the setting"
     if for_cuda and _is_jetpack_6():

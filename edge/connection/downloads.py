@@ -27,26 +27,6 @@ from bitfleet.protocol.wire.chunks import MAX_BROADCAST_BYTES
 from bitfleet.protocol.wire.messages import Offer, Step
 from bitfleet.protocol.wire.tasks import is_tuning
 
-
-def weight_sources(*folders: Path) -> dict[str, Path]:
-    """Return the intact files by the name of their weights. A file's name contains its digest."""
-    found = dict[str, Path]()
-    for folder in folders:
-        for path in sorted(folder.glob("*.onnx")):
-            if len(found) < MAX_SOURCES and (name := source_name(_read_intact(path))):
-                found[name] = path
-    return found
-
-
-def _read_intact(path: Path) -> bytes:
-    """Return no bytes for a file that is damaged, or that another thread has just removed."""
-    with suppress(OSError):
-        data = path.read_bytes()
-        if sha256(data).hexdigest() in path.name:
-            return data
-    return b""
-
-
 CONNECT_TIMEOUT_S: Final = 10.0
 READ_TIMEOUT_S: Final = 30.0
 """A connection that delivers nothing for this long is considered dead."""
@@ -231,6 +211,28 @@ class Downloads:
                 return
             self.received_bytes += len(block)
             yield block
+
+
+def weight_sources(*folders: Path) -> dict[str, Path]:
+    """Return the intact model files by the name of their weights (`protocol.model.weight_patch`).
+
+    A file's name contains its digest.
+    """
+    found = dict[str, Path]()
+    for folder in folders:
+        for path in sorted(folder.glob("*.onnx")):
+            if len(found) < MAX_SOURCES and (name := source_name(_read_intact(path))):
+                found[name] = path
+    return found
+
+
+def _read_intact(path: Path) -> bytes:
+    """Return no bytes for a file that is damaged, or that another thread has just removed."""
+    with suppress(OSError):
+        data = path.read_bytes()
+        if sha256(data).hexdigest() in path.name:
+            return data
+    return b""
 
 
 def take_file(path: Path) -> bytes:

@@ -61,19 +61,9 @@ def present_disturbance() -> str:
     return disturbance(repeat(lambda: sum(range(50_000)), PROBE_S, 1).waited)
 
 
+# --- The measurement ---
+
 CALLS_AFTER_PAUSE: Final = 3
-
-
-def time_after_pause(run: Callable[[float, int], Calls], *, is_on_cpu: bool = True) -> float:
-    """Return the median ms of single calls of `run(seconds, least calls)`, without any waiting for a core."""
-    times_ms = []
-    for _ in range(CALLS_AFTER_PAUSE):
-        wait_for_idle_clock()
-        call = run(0, 1)
-        times_ms.append(min(call.p50_ms, call.cpu_p50_ms) if is_on_cpu else call.p50_ms)
-    return median(times_ms)
-
-
 WARM_UP_RUNS: Final = 5
 RUNS: Final = 50
 PATIENCE_S: Final = 3.0
@@ -133,6 +123,19 @@ def measure_pictures(
     cost = cost_of_calls(partial(repeat, call), calls, board, disturbance(calls.waited))
     paused_ms = time_after_pause(partial(repeat, call, threads=0)) if after_pause else 0.0
     return replace(cost, latency_ms=max(cost.latency_ms, paused_ms))
+
+
+def time_after_pause(run: Callable[[float, int], Calls], *, is_on_cpu: bool = True) -> float:
+    """Return the median ms of single calls of `run(seconds, least calls)`, without any waiting for a core.
+
+    An occasional inference finds the clock low and the caches cold.
+    """
+    times_ms = []
+    for _ in range(CALLS_AFTER_PAUSE):
+        wait_for_idle_clock()
+        call = run(0, 1)
+        times_ms.append(min(call.p50_ms, call.cpu_p50_ms) if is_on_cpu else call.p50_ms)
+    return median(times_ms)
 
 
 def cost_of_calls(run: Callable[[float, int], Calls], calls: Calls, meter: Meter, why_disturbed: str) -> PictureCost:

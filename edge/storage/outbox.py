@@ -26,33 +26,6 @@ from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.wire.messages import Manifest
 from bitfleet.protocol.wire.schema import from_map, to_map
 
-# --- A residual at one byte per weight ---
-# That spares an SD card three quarters of the writing, and suits fine-tuning, which takes a few rounds. From scratch, a
-# residual collects tiny changes over hundreds of rounds, which rounding would lose. The arrays have new names, so an
-# older agent finds no residual in them.
-
-_CODES: Final = "codes:"
-_UNITS: Final = "units:"
-_LARGEST_CODE: Final = 127
-
-
-def quantize_residual(residual: Tensors) -> Arrays:
-    """Round each tensor to int8, with a unit for each output channel."""
-    arrays: Arrays = {}
-    for name, values in residual.items():
-        largest = np.abs(values).max(axis=tuple(range(1, values.ndim)), keepdims=True)
-        units = np.maximum(largest / _LARGEST_CODE, np.finfo(np.float32).tiny)
-        arrays[_CODES + name] = np.rint(values / units).astype(np.int8)
-        arrays[_UNITS + name] = units
-    return arrays
-
-
-def dequantize_residual(arrays: Arrays) -> Tensors:
-    """Undo `quantize_residual`. Arrays that it did not make are a residual in floats."""
-    names = [key.removeprefix(_CODES) for key in arrays if key.startswith(_CODES)]
-    return {name: arrays[_CODES + name] * arrays[_UNITS + name] for name in names} or arrays
-
-
 _SUFFIX: Final = ".update"
 _DIGEST_BYTES: Final = 32
 _SHARD = 1
@@ -204,3 +177,30 @@ class Residuals:
 
     def _pending(self, task: str) -> Path:
         return self._folder / f"pending-{task}.msgpack"
+
+
+# --- A residual at one byte per weight ---
+# That spares an SD card three quarters of the writing, and suits fine-tuning, which takes a few rounds. From scratch, a
+# residual collects tiny changes over hundreds of rounds, which rounding would lose. The arrays have new names, so an
+# older agent finds no residual in them.
+
+_CODES: Final = "codes:"
+_UNITS: Final = "units:"
+_LARGEST_CODE: Final = 127
+
+
+def quantize_residual(residual: Tensors) -> Arrays:
+    """Round each tensor to int8, with a unit for each output channel."""
+    arrays: Arrays = {}
+    for name, values in residual.items():
+        largest = np.abs(values).max(axis=tuple(range(1, values.ndim)), keepdims=True)
+        units = np.maximum(largest / _LARGEST_CODE, np.finfo(np.float32).tiny)
+        arrays[_CODES + name] = np.rint(values / units).astype(np.int8)
+        arrays[_UNITS + name] = units
+    return arrays
+
+
+def dequantize_residual(arrays: Arrays) -> Tensors:
+    """Undo `quantize_residual`. Arrays that it did not make are a residual in floats."""
+    names = [key.removeprefix(_CODES) for key in arrays if key.startswith(_CODES)]
+    return {name: arrays[_CODES + name] * arrays[_UNITS + name] for name in names} or arrays

@@ -44,7 +44,10 @@ DIGEST_CHARACTERS: Final = 12
 
 @dataclass(frozen=True, slots=True)
 class RecentAnswers:
-    """`model` is the beginning of the file's SHA-256 in hex, and `at_s` the account's time of the last pictures."""
+    """How many of a model's recent pictures were called `unknown`.
+
+    `model` is the beginning of the file's SHA-256 in hex, and `at_s` the account's time of the last pictures.
+    """
 
     model: str = ""
     pictures: float = 0.0

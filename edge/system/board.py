@@ -109,6 +109,7 @@ _NVIDIA_FILES: Final = ("etc/nv_tegra_release", "dev/nvgpu", "dev/nvhost-gpu", "
 
 
 def has_nvidia_gpu(root: Path = Path("/")) -> bool:
+    """Judge by the files of its driver."""
     return any((root / sign).exists() for sign in _NVIDIA_FILES)
 
 

@@ -18,6 +18,10 @@ from bitfleet.protocol.wire.spending import Use
 _TIMES: Final = slice(11, 15)
 """In /proc/PID/stat, after the program's name: user and system time, of the process and of its ended children."""
 _READINGS: Final = 3
+SETTLE_EVERY_S: Final = 10.0
+"""Asking the kernel takes about a millisecond."""
+_SETTLED: Final = "BITFLEET_SETTLED"
+"""The process id and the seconds that are in the account. An agent that executes its successor keeps both."""
 
 
 class _Killed:
@@ -125,12 +129,6 @@ class Timesheet:
             return [(use, self._cpu_s.pop(use), self._pictures.pop(use)) for use in list(self._cpu_s)]
 
 
-SETTLE_EVERY_S: Final = 10.0
-"""Asking the kernel takes about a millisecond."""
-_SETTLED: Final = "BITFLEET_SETTLED"
-"""The process id and the seconds that are in the account. An agent that executes its successor keeps both."""
-
-
 def _settled_before_s() -> float:
     if threading.current_thread() is not threading.main_thread():
         return total_cpu_s()  # we run inside another program, whose past is not ours
@@ -139,7 +137,9 @@ def _settled_before_s() -> float:
 
 
 class ProcessAccount:
-    """Call `tick` regularly from one thread. Leaving the context settles and saves.
+    """Adds all the processor time of this program to the device's account, at the board's power for a busy core.
+
+    Call `tick` regularly from one thread. Leaving the context settles and saves.
 
     Time on the `timesheet` goes to its use. All other time since the process started goes to `rest`.
     """

@@ -57,7 +57,7 @@ def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
         module for each in contracts for key in ("source", "forbidden") for module in each.get(f"{key}_modules", ())
     ]
     allowed = [line.split(" -> ") for each in contracts for line in each.get("ignored_imports", ())]
-    for module in (*layers, *named, *(importer for importer, _ in allowed)):
+    for module in (*layers, *named, *(each for pair in allowed for each in pair)):
         if module.startswith("bitfleet"):
             package = Path(*module.split("."))
             (tmp_path / package).mkdir(parents=True, exist_ok=True)

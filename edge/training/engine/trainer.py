@@ -34,7 +34,9 @@ from bitfleet.protocol.model.precision import Float32, parse_several
 
 
 class FrozenOutputs:
-    """A cache that does not affect results: pictures that do not fit on the disk are computed again.
+    """The outputs of the leading layers that a task does not train, computed once per picture and kept in a file.
+
+    This cache does not affect results: pictures that do not fit on the disk are computed again.
 
     Args:
         piece: the most pictures to compute at a time.
@@ -92,7 +94,7 @@ def _rows(outputs: Outputs, number: int) -> list[memoryview]:
 
 
 class EngineLearner:
-    """Trains with `fp32`, `oqfl`, `qat` or `mqat`, and any of their options.
+    """The engine as a `Learner`. It trains with `fp32`, `oqfl`, `qat` or `mqat`, and any of their options.
 
     NumPy's warnings are turned off, because a model that diverges is reported by its loss and its steps.
     """

@@ -38,62 +38,9 @@ from bitfleet.protocol.model.architecture import Kind, Layer, Role, Tensors
 from bitfleet.protocol.model.method import Method, trained_network, trained_part
 from bitfleet.protocol.model.precision import MIN_STEP, Float32, parse_several
 
-
-class StepSearch:
-    """An activation stage that sets the steps of scale groups, layer by layer."""
-
-    def __init__(self, network: Network) -> None:
-        self._network = network
-        self._seen: set[str] = set()
-
-    @torch.no_grad()
-    def __call__(self, layer: Layer, x: Tensor) -> Tensor:
-        """Set or widen the step of the layer's group to suit x, float32[N, …], then quantize."""
-        bits = self._network.architecture.activation_bits(layer.scale, self._network.precision)
-        if bits <= 8:
-            log_step = self._network.value(layer.scale, Role.ACTIVATION_LOG_STEP)
-            best = self._best(layer, x, bits)
-            log_step.copy_(torch.maximum(log_step, best) if layer.scale in self._seen else best)
-            self._seen.add(layer.scale)
-        return self._network.activate(layer, x)
-
-    def _best(self, layer: Layer, x: Tensor, bits: int) -> Tensor:
-        """The best log step. For a signed narrow group, which has one member, it also sets the offset."""
-        if layer.kind is not Kind.RECODE or not layer.signed:
-            return best_log_step(x.clamp_max(layer.ceiling), bits, signed=layer.signed)
-        offset = self._network.value(layer.name, Role.ACTIVATION_OFFSET)
-        if bits == 1:
-            return (x - offset.view(-1, 1, 1)).abs().mean().clamp_min(float(MIN_STEP)).log().reshape(1)
-        log_step, lowest = best_log_step_and_offset(x, bits)
-        offset.copy_(lowest)
-        return log_step
-
-
-def best_log_step(x: Tensor, bits: int, *, signed: bool) -> Tensor:
-    """float32[1], the log step of least squared error for values x, float32[N, …]."""
-    return torch.tensor([best_step(x.numpy(force=True), bits, signed=signed)], device=x.device).log()
-
-
-def best_log_step_and_offset(x: Tensor, bits: int) -> tuple[Tensor, Tensor]:
-    """The log step and the lowest level, float32[1] each, of least squared error for values x, float32[N, …]."""
-    step, zero = best_step_and_zero(x.numpy(force=True), bits)
-    log_step = torch.tensor([step], device=x.device).log()
-    return log_step, -zero * log_step.exp()
-
-
+Float64 = npt.NDArray[np.float64]
 DEBIAN_OPENBLAS: Final = "/openblas-pthread/"
 """The folder of `libopenblas0-pthread`. NumPy's wheels load an OpenBLAS of their own, which PyTorch does not use."""
-
-
-def prefer_openblas(maps: Path = Path("/proc/self/maps")) -> None:
-    """Turn oneDNN off for this process if it has only its reference loop and PyTorch has loaded OpenBLAS."""
-    if platform.machine() != "aarch64" or torch.ops.mkldnn._is_mkldnn_acl_supported():  # noqa: SLF001
-        return
-    if maps.exists() and DEBIAN_OPENBLAS in maps.read_text(encoding="utf-8", errors="replace"):
-        torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
-
-
-Float64 = npt.NDArray[np.float64]
 
 
 def train(
@@ -196,6 +143,48 @@ def _score(loss: float, logits: Tensor, labels: Tensor) -> Score:
     return Score(loss * len(labels), int((logits.argmax(1) == labels).sum()), len(labels))
 
 
+class StepSearch:
+    """An activation stage that sets the steps of scale groups, layer by layer."""
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._seen: set[str] = set()
+
+    @torch.no_grad()
+    def __call__(self, layer: Layer, x: Tensor) -> Tensor:
+        """Set or widen the step of the layer's group to suit x, float32[N, …], then quantize."""
+        bits = self._network.architecture.activation_bits(layer.scale, self._network.precision)
+        if bits <= 8:
+            log_step = self._network.value(layer.scale, Role.ACTIVATION_LOG_STEP)
+            best = self._best(layer, x, bits)
+            log_step.copy_(torch.maximum(log_step, best) if layer.scale in self._seen else best)
+            self._seen.add(layer.scale)
+        return self._network.activate(layer, x)
+
+    def _best(self, layer: Layer, x: Tensor, bits: int) -> Tensor:
+        """The best log step. For a signed narrow group, which has one member, it also sets the offset."""
+        if layer.kind is not Kind.RECODE or not layer.signed:
+            return best_log_step(x.clamp_max(layer.ceiling), bits, signed=layer.signed)
+        offset = self._network.value(layer.name, Role.ACTIVATION_OFFSET)
+        if bits == 1:
+            return (x - offset.view(-1, 1, 1)).abs().mean().clamp_min(float(MIN_STEP)).log().reshape(1)
+        log_step, lowest = best_log_step_and_offset(x, bits)
+        offset.copy_(lowest)
+        return log_step
+
+
+def best_log_step(x: Tensor, bits: int, *, signed: bool) -> Tensor:
+    """float32[1], the log step of least squared error for values x, float32[N, …]."""
+    return torch.tensor([best_step(x.numpy(force=True), bits, signed=signed)], device=x.device).log()
+
+
+def best_log_step_and_offset(x: Tensor, bits: int) -> tuple[Tensor, Tensor]:
+    """The log step and the lowest level, float32[1] each, of least squared error for values x, float32[N, …]."""
+    step, zero = best_step_and_zero(x.numpy(force=True), bits)
+    log_step = torch.tensor([step], device=x.device).log()
+    return log_step, -zero * log_step.exp()
+
+
 class MomentPool:
     """Means and variances of each normalised layer over many batches, exact up to float32 rounding within a batch.
 
@@ -238,6 +227,18 @@ def use_threads(threads: int) -> None:
     """Set PyTorch up for a process that only trains."""
     torch.set_num_threads(threads)
     prefer_openblas()
+
+
+def prefer_openblas(maps: Path = Path("/proc/self/maps")) -> None:
+    """Turn oneDNN off for this process if it has only its reference loop and PyTorch has loaded OpenBLAS.
+
+    Debian builds oneDNN without Arm's Compute Library. It then uses its reference loop, which is predicted to be 2 to 5
+    times slower than OpenBLAS on a Cortex-A72. On x86, oneDNN is the faster of the two.
+    """
+    if platform.machine() != "aarch64" or torch.ops.mkldnn._is_mkldnn_acl_supported():  # noqa: SLF001
+        return
+    if maps.exists() and DEBIAN_OPENBLAS in maps.read_text(encoding="utf-8", errors="replace"):
+        torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
 
 
 def _train_work(work: Work, progress: Callable[[Progress], None]) -> TrainingResult:

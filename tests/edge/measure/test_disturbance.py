@@ -108,7 +108,7 @@ def test_the_agent_times_its_threads_again_until_it_is_left_alone(tmp_path: Path
     runtime.install(export(), slot_of(export()))
     journal, _ = Journal.open(tmp_path / JOURNAL_FILE)
     monkeypatch.setattr(backends, "usable_cores", lambda: 2)
-    monkeypatch.setattr(backends, "FIRST_PAUSE_S", 0.0)
+    monkeypatch.setattr(backends, "FIRST_RETIMING_S", 0.0)
     timed = backends.Backends(Config(state_dir=tmp_path, device=DEVICE), journal, runtime, ModelledMeter(), {})
     timed._retiming.cancel()
 
