@@ -317,7 +317,8 @@ def noise_pictures(shape: Shape) -> UInt8:
     return np.concatenate([random_NCHW, np.reshape(planes, random_NCHW.shape)])
 
 
-def _cloud(rng: np.random.Generator, height: int, width: int) -> UInt8:
+def _cloud(rng: "np.random.Generator", height: int, width: int) -> UInt8:
+    """The annotation is quoted, because loading `numpy.random` would cost a camera 3 MB."""
     from PIL import Image  # noqa: PLC0415 (an idle agent does without it)
 
     grids = (Image.fromarray(rng.integers(0, 256, (side, side), np.uint8)) for side in _CLOUD_GRIDS)
