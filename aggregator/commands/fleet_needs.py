@@ -12,7 +12,7 @@ from bitfleet.aggregator.devices import MAX_TELEMETRY_PER_S
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MAX_UPDATES
-from bitfleet.aggregator.models.version_files import feature_shape
+from bitfleet.aggregator.models.backbone import feature_shape
 from bitfleet.aggregator.planner.bits.choice import trial
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.rungs.options import Common

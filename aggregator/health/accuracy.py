@@ -41,7 +41,7 @@ class Incident:
     """
 
     kind: Kind
-    fall: Drop
+    drop: Drop
     round: int
     since: float
     suspects: tuple[str, ...]
@@ -58,8 +58,8 @@ def current_incident(session: JobSession, context: JobContext) -> Incident | Non
     """Find a job's most serious incident. Leaf aggregators have none, because the root evaluates versions."""
     if not context.fleet.peers.evaluates_versions:
         return None
-    if fall := ratings.released_drop(session, context):
-        return _explain_drop(session, context, Kind.ACCURACY_FELL, fall, ratings.began_with(session, fall))
+    if drop := ratings.released_drop(session, context):
+        return _explain_drop(session, context, Kind.ACCURACY_FELL, drop, ratings.began_with(session, drop))
     newest = session.scalar(select(func.max(Round.number)).where(Round.of_job(session))) or 0
     exported = session.once(versions.exported) or 0
     first = max(ratings.baseline(session), min(exported, newest - RECENT_ROUNDS))
@@ -93,25 +93,25 @@ def _is_unhandled(session: JobSession) -> ColumnElement[bool]:
 
 
 def _explain_drop(
-    session: JobSession, context: JobContext, kind: Kind, fall: Drop, number: int, repeats: int = 0
+    session: JobSession, context: JobContext, kind: Kind, drop: Drop, number: int, repeats: int = 0
 ) -> Incident:
-    good = session.get_one(Model, fall.before.version)
+    good = session.get_one(Model, drop.before.version)
     bad = session.get_one(Round, number)
     since = bad.closed_at or bad.opened_at
     changes = list(_audited_changes(session, good.made_at, since))
     if not good.backbone:
-        names = _main_suspects(session, good.version, fall.after.version if kind is Kind.HELD_BACK else number)
+        names = _main_suspects(session, good.version, drop.after.version if kind is Kind.HELD_BACK else number)
         target = session.get_one(Model, versions.exported(session)) if kind is Kind.HELD_BACK else good
         helps = target.digest != versions.current(session).digest and target.digest in context.fleet.blobs
         helps = helps and not forgotten.is_withheld(session, target)
-        return Incident(kind, fall, number, since, names, tuple(changes), target.version if helps else None, repeats)
+        return Incident(kind, drop, number, since, names, tuple(changes), target.version if helps else None, repeats)
     # No rollback: solving again without the suspects removes their contribution exactly, and an older version might
     # still contain a forgotten device.
     known = classes.known(session)
     added = gate.new_labels(context, good, bad)
     changes += [f"the class {quoted(known.names[label])} was added" for label in added if known]
     names = () if added else _senders(session, good.backbone, good.made_at, since)
-    return Incident(kind, fall, number, since, names, tuple(changes), None, repeats)
+    return Incident(kind, drop, number, since, names, tuple(changes), None, repeats)
 
 
 def _main_suspects(session: JobSession, good: int, bad: int) -> tuple[str, ...]:
@@ -179,21 +179,21 @@ def _of_incident(context: JobContext, incident: Incident, elsewhere: Sequence[Pr
 
 
 def _summary(context: JobContext, incident: Incident, elsewhere: Sequence[Problem]) -> str:
-    before = incident.fall.before
-    after = incident.fall.after
+    before = incident.drop.before
+    after = incident.drop.after
     at_rung = f" at {context.job.rung_name(after.precision)}" if after.precision else ""
-    fall = f"from {before.accuracy:.1%} to {after.accuracy:.1%}{at_rung}"
+    drop = f"from {before.accuracy:.1%} to {after.accuracy:.1%}{at_rung}"
     if incident.kind is Kind.HARMFUL:
-        effect = f"in round {incident.round}, accuracy would have fallen {fall}"
+        effect = f"in round {incident.round}, accuracy would have fallen {drop}"
         return f"{subject(incident.suspects)} sent harmful updates, which were left out: {effect}"
     did = versions.release_rule(context.job).suspects_did
     causes = [f"{subject(incident.suspects)} {did}"] if incident.suspects else []
     causes += [f"{subject(each.devices)} at {each.leaf} {did}" for each in elsewhere]
     because = "; ".join([*causes, *incident.changes[:NAMED]]) or "the cause is unknown"
     if incident.kind is Kind.ACCURACY_FELL:
-        return f"Accuracy fell {fall} with version {incident.round}: {because}"
+        return f"Accuracy fell {drop} with version {incident.round}: {because}"
     which = f"Version {incident.round} was" if incident.repeats == 1 else f"{incident.repeats} versions in a row were"
-    return f"{which} not released, because accuracy would have fallen {fall}: {because}"
+    return f"{which} not released, because accuracy would have fallen {drop}: {because}"
 
 
 def describe_undo(incident: Incident) -> str:

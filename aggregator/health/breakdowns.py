@@ -121,7 +121,7 @@ def _failing(context: JobContext, failed: Sequence[Round]) -> Iterator[Problem]:
     why, since = context.failure or ("", 0.0)
     if why and abs(context.fleet.clock() - since) >= STUCK_S:
         yield Problem(Kind.FAILING, Severity.CRITICAL, f"Rounds do not move on: {why}", CHECK_LOG, since=since)
-    elif quantizing.has_failed(context, str(TOP)):
+    elif quantizing.failure(context, str(TOP)):
         yield Problem(Kind.FAILING, Severity.CRITICAL, quantizing.progress(context, str(TOP)).rstrip("."), CHECK_LOG)
     elif len(failed) >= REPEATS:
         count = f"{len(failed)}{' or more' * (len(failed) == tasks.COUNTED_FAILURES)}"

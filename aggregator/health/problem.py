@@ -9,8 +9,6 @@ from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
 
-# --- the texts for each kind of device problem: summary, usual cause and remedy ---
-
 NAMED: Final = 3
 """The maximum number of devices named in a sentence."""
 MISSED_WAKE: Final = "a scheduled wake was missed, which happens if a power bank switches off under a sleeping board"

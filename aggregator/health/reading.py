@@ -34,7 +34,7 @@ from bitfleet.aggregator.planner.selection import UNABLE
 from bitfleet.aggregator.problems import Exclusion
 from bitfleet.aggregator.rounds import eligibility, leaves, masked
 from bitfleet.aggregator.scheduler import balance, tasks
-from bitfleet.aggregator.scheduler.tasks import declined, has_ended, newest_round
+from bitfleet.aggregator.scheduler.tasks import count_by_state, declined, has_ended, newest_round
 from bitfleet.aggregator.storage import audit, columns, stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
@@ -48,7 +48,6 @@ from bitfleet.aggregator.storage.tables import (
     Pause,
     PrunedUpdates,
     Round,
-    Task,
     TaskState,
     Update,
 )
@@ -364,11 +363,10 @@ def _refused_sums(session: JobSession, newest: int) -> dict[str, str]:
 
 
 def _round(session: JobSession, context: JobContext, row: Round) -> RoundFacts:
-    states = select(Task.state, func.count()).where(Task.round == row.number).group_by(Task.state)
-    counts: dict[TaskState, int] = dict(session.execute(states).all())
+    counts = count_by_state(session, row.number)
     at_leaves = leaves.tally(session, context, row)
     due_at = row.opened_at + row.deadline_s + context.job.extension_s
-    asked = sum(counts.values()) - counts.get(TaskState.MISSED, 0) + at_leaves.devices
+    asked = counts.total() - counts[TaskState.MISSED] + at_leaves.devices
     needed = max(row.votes.get("least", 1), context.job.quorum_of(asked))
-    accepted = counts.get(TaskState.ACCEPTED, 0) + at_leaves.updates
+    accepted = counts[TaskState.ACCEPTED] + at_leaves.updates
     return RoundFacts(row.number, row.state.value, row.opened_at, due_at, accepted, needed)

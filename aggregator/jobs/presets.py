@@ -39,7 +39,7 @@ class Preset:
         return Method.parse(self.method).learns_steps
 
     @property
-    def ways(self) -> dict[str, str]:
+    def training_options(self) -> dict[str, str]:
         """The training and codec settings that jobs and simulations have in common."""
         return {"method": self.method, "recipe": self.recipe, "downlink": self.downlink, "rates": self.rates}
 
@@ -47,7 +47,7 @@ class Preset:
     def job(self) -> dict[str, Any]:
         """The preset as a [job] table of a settings file."""
         named = {"precisions": list(map(str, self.precisions))} if self.precisions else {}
-        return self.ways | named | ({} if self.learns_steps else {"calibrate_last": True})
+        return self.training_options | named | ({} if self.learns_steps else {"calibrate_last": True})
 
     @property
     def pretrained_job(self) -> dict[str, Any]:

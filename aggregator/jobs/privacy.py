@@ -1,4 +1,8 @@
-"""Differential privacy accounting: how much a private job's models reveal about a single device."""
+"""Differential privacy accounting: how much a private job's models reveal about a single device.
+
+I. Mironov, "Rényi Differential Privacy", CSF 2017, arXiv 1702.07476; ε from it as in C. Canonne, G. Kamath, T. Steinke,
+"The Discrete Gaussian for Differential Privacy", NeurIPS 2020, arXiv 2004.00010, proposition 12.
+"""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -26,15 +30,12 @@ from bitfleet.protocol.privacy.votes import LARGEST, UNIT, squared_limit
 # between the counts with the device's votes and with random ones in their place is at most ρ²·κ(α)/(α − 1) in both
 # directions,
 #
-#     κ(α) = max (E[(1 + θ·g)^β] − 1)/θ²        over β = α and β = 1 − α, and over how many of the other n − 1 devices
-# lean as far as they can to 1, the rest leaning as far to 0
+#     κ(α) = max (E[(1 + θ·g)^β] − 1)/θ²      over β = α and β = 1 − α, and over how many of the other n − 1 devices
+#                                             lean as far as they can to 1, the rest leaning as far to 0
 #
 # where g is the relative difference between a count's probabilities with and without one more vote, so 1 + θ·g is the
 # likelihood ratio. Losses add up over rounds. We compute integer orders only: (α − 1)·D is convex, so linear
 # interpolation also gives upper bounds.
-#
-# I. Mironov, "Rényi Differential Privacy", CSF 2017, arXiv 1702.07476; ε from it as in C. Canonne, G. Kamath, T.
-# Steinke, "The Discrete Gaussian for Differential Privacy", NeurIPS 2020, arXiv 2004.00010, proposition 12.
 
 ORDERS: Final = (*range(2, 33), 64, 128, 256)
 """For an ε of 8 the best order is about 4, for 1 about 20, for 0.1 about 200."""
@@ -166,7 +167,7 @@ class Account:
         noise: the noise of the next round.
         rounds: the number of private rounds.
         open_rounds: the number of non-private rounds, for which no ε holds.
-        total: the summed losses of all private rounds, one for each of `loss.ORDERS`.
+        total: the summed losses of all private rounds, one for each of `ORDERS`.
         helpers: the devices that sum masks for secure aggregation. Without any, the aggregator can read each vote.
     """
 

@@ -1,4 +1,4 @@
-"""Join tokens, and joining the fleet with them. Each call is one transaction.
+"""Join tokens, joining the fleet with them, and a member's place in a job. Each command is one transaction.
 
 Only the SHA-256 of a token's secret is stored. Its first digits are the token's name.
 """
@@ -30,69 +30,6 @@ from bitfleet.protocol.errors import Forged, ProtocolError
 from bitfleet.protocol.wire.membership import join_bytes, join_token, proof_bytes, split_token
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import check_name
-
-# --- placing each device in the job that lists its group, or else in the main job ---
-
-WELCOME_BATCH: Final = 100
-"""Devices between two flushes. `JobSession.get` is slow with thousands of pending rows."""
-
-
-def enter_job_of(session: JobSession, fleet: FleetContext, device: Device) -> JobContext:
-    """Restrict a session to a device's job, and return that job's context."""
-    session.enter(device.job)
-    return fleet.jobs[device.job]
-
-
-def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
-    """Move a device and the session to the job of the device's group. Return whether the device moved.
-
-    Its open tasks are cancelled. Call `welcome` afterwards.
-    """
-    session.enter(device.job)
-    job = fleet.job_of_group(device.group)
-    if job == device.job:
-        return False
-    cancel(session, fleet, Task.device == device.id)
-    if device.job in fleet.jobs:
-        fleet.jobs[device.job].uploads.drop(device.id)
-    start_afresh(device, job)
-    session.flush()
-    session.enter(job)
-    return True
-
-
-def start_afresh(device: Device, job: str) -> None:
-    """Put a device's row into a job, without what its old job has decided."""
-    device.job = job
-    device.precision = ""
-    device.reason = ""
-    device.choice = DeviceChoice()
-    device.planned_work_j = None
-
-
-def welcome(session: JobSession, fleet: FleetContext, moved: Sequence[Device]) -> None:
-    """Give devices that have moved their new job's precision, model and classes, as if they had just connected."""
-    for name, context in fleet.jobs.items():
-        members = [row for row in moved if row.job == name and row.has_info and not row.revoked]
-        session.enter(name)
-        if members:
-            decisions.assign(session, context.job, *members)
-        for count, row in enumerate(members, 1):
-            exports.offer_model(session, context, row)
-            classes.send_class_names(session, context, row)
-            if not count % WELCOME_BATCH:
-                session.flush()
-
-
-def place_all(fleet: FleetContext) -> None:
-    """Reassign all devices, because the jobs have changed, or may have since the last start."""
-    with fleet.store.of(None).transaction() as session:
-        rows = session.execute(select(Device.id, Device.group, Device.job)).all()
-        moved = [session.get_one(Device, name) for name, group, job in rows if fleet.job_of_group(group) != job]
-        for device in moved:
-            place(session, fleet, device)
-        welcome(session, fleet, moved)
-
 
 NAME_DIGITS: Final = 12
 """The number of hex digits in a token's name: enough to distinguish a million tokens, but useless for joining."""
@@ -378,3 +315,66 @@ def token_name(row: Token) -> str:
 
 def _digest(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
+
+
+# --- placing each device in the job that lists its group, or else in the main job ---
+
+WELCOME_BATCH: Final = 100
+"""Devices between two flushes. `JobSession.get` is slow with thousands of pending rows."""
+
+
+def enter_job_of(session: JobSession, fleet: FleetContext, device: Device) -> JobContext:
+    """Restrict a session to a device's job, and return that job's context."""
+    session.enter(device.job)
+    return fleet.jobs[device.job]
+
+
+def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
+    """Move a device and the session to the job of the device's group. Return whether the device moved.
+
+    Its open tasks are cancelled. Call `welcome` afterwards.
+    """
+    session.enter(device.job)
+    job = fleet.job_of_group(device.group)
+    if job == device.job:
+        return False
+    cancel(session, fleet, Task.device == device.id)
+    if device.job in fleet.jobs:
+        fleet.jobs[device.job].uploads.drop(device.id)
+    start_afresh(device, job)
+    session.flush()
+    session.enter(job)
+    return True
+
+
+def start_afresh(device: Device, job: str) -> None:
+    """Put a device's row into a job, without what its old job has decided."""
+    device.job = job
+    device.precision = ""
+    device.reason = ""
+    device.choice = DeviceChoice()
+    device.planned_work_j = None
+
+
+def welcome(session: JobSession, fleet: FleetContext, moved: Sequence[Device]) -> None:
+    """Give devices that have moved their new job's precision, model and classes, as if they had just connected."""
+    for name, context in fleet.jobs.items():
+        members = [row for row in moved if row.job == name and row.has_info and not row.revoked]
+        session.enter(name)
+        if members:
+            decisions.assign(session, context.job, *members)
+        for count, row in enumerate(members, 1):
+            exports.offer_model(session, context, row)
+            classes.send_class_names(session, context, row)
+            if not count % WELCOME_BATCH:
+                session.flush()
+
+
+def place_all(fleet: FleetContext) -> None:
+    """Reassign all devices, because the jobs have changed, or may have since the last start."""
+    with fleet.store.of(None).transaction() as session:
+        rows = session.execute(select(Device.id, Device.group, Device.job)).all()
+        moved = [session.get_one(Device, name) for name, group, job in rows if fleet.job_of_group(group) != job]
+        for device in moved:
+            place(session, fleet, device)
+        welcome(session, fleet, moved)

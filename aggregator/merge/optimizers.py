@@ -1,4 +1,17 @@
-"""How far a round moves the model: the server's optimizer, and the devices' learning rate."""
+"""Server optimizers, from a round's average Δ to a step of the global weights x, and the devices' learning rate.
+
+    fedavg        x' = x + Δ
+    fedavgm:β     v' = β·v + Δ                                          x' = x + v'
+    fedadam:η     m' = β₁·m + (1−β₁)·Δ    v' = β₂·v + (1−β₂)·Δ²         x' = x + η·m'/(√v' + τ)
+
+T.-M. H. Hsu, H. Qi, M. Brown, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual
+Classification", 2019, arXiv 1909.06335, for FedAvgM; S. J. Reddi, Z. Charles, M. Zaheer, Z. Garrett, K. Rush,
+J. Konečný, S. Kumar, H. B. McMahan, "Adaptive Federated Optimization", ICLR 2021, arXiv 2003.00295, for FedAdam, with
+their β₁ = 0.9, β₂ = 0.99 and τ = 10⁻³, and, as in the paper, no bias correction. Both start from v = m = 0.
+
+Only weights, gains, offsets and biases are optimized. Moments and activation steps are measurements that belong to one
+precision, so their pooled values are used directly.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -11,18 +24,6 @@ import numpy as np
 from bitfleet.aggregator.merge.global_model import GlobalModel, shared_specs
 from bitfleet.aggregator.merge.partial_sum import split_tensors
 from bitfleet.protocol.model.precision import Float32
-
-# --- server optimizers: from a round's average Δ to a step of the global weights x ---
-#     fedavg        x' = x + Δ     fedavgm:β     v' = β·v + Δ                                          x' = x + v'
-# fedadam:η     m' = β₁·m + (1−β₁)·Δ    v' = β₂·v + (1−β₂)·Δ²         x' = x + η·m'/(√v' + τ)
-#
-# T.-M. H. Hsu, H. Qi, M. Brown, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual
-# Classification", 2019, arXiv 1909.06335, for FedAvgM; S. J. Reddi, Z. Charles, M. Zaheer, Z. Garrett, K. Rush, J.
-# Konečný, S. Kumar, H. B. McMahan, "Adaptive Federated Optimization", ICLR 2021, arXiv 2003.00295, for FedAdam, with
-# their β₁ = 0.9, β₂ = 0.99 and τ = 10⁻³, and, as in the paper, no bias correction. Both start from v = m = 0.
-#
-# Only weights, gains, offsets and biases are optimized. Moments and activation steps are measurements that belong to
-# one precision, so their pooled values are used directly.
 
 FEDAVG: Final = "fedavg"
 BETA_1: Final = 0.9

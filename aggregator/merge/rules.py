@@ -1,4 +1,20 @@
-"""Byzantine-robust rules against broken and malicious devices, and clipping. `robust` applies them to a round."""
+"""Robust aggregation rules, for n updates of which at most f are malicious.
+
+    median, trimmed     D. Yin, Y. Chen, K. Ramchandran, P. Bartlett, "Byzantine-Robust Distributed Learning: Towards
+                        Optimal Statistical Rates", ICML 2018, arXiv 1803.01498: each coordinate separately
+    krum                P. Blanchard, E. M. El Mhamdi, R. Guerraoui, J. Stainer, "Machine Learning with Adversaries:
+                        Byzantine Tolerant Gradient Descent", NIPS 2017: the update nearest to its neighbours
+    multi-krum          the mean of the best n − f − 2 (G. Damaskinos et al., "AggregaThor", MLSys 2019)
+
+    rule         holds while          costs
+    median       f < n/2              reads every value; discards the most variation among honest devices
+    trimmed:β    f ≤ β·n, β < ½       reads every value; the mean of n − 2βn values is nearer to the plain mean
+    krum:f       n ≥ 2f + 3           n² distances; learns from one device per round
+    multi-krum:f n ≥ 2f + 3           n² distances
+
+No rule weights updates by their pictures, because a device that claimed millions would outvote all others.
+`robust` applies a rule to a round.
+"""
 
 import re
 from collections.abc import Callable, Sequence
@@ -16,21 +32,6 @@ from bitfleet.protocol.codec.payload import CodedPayload
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.codec.together import Grouped, Ranged
 from bitfleet.protocol.model.precision import Float32
-
-# --- robust aggregation rules, for n updates of which at most f are malicious ---
-#     median, trimmed     D. Yin, Y. Chen, K. Ramchandran, P. Bartlett, "Byzantine-Robust Distributed Learning: Towards
-#                         Optimal Statistical Rates", ICML 2018, arXiv 1803.01498: each coordinate separately
-#     krum                P. Blanchard, E. M. El Mhamdi, R. Guerraoui, J. Stainer, "Machine Learning with Adversaries:
-#                         Byzantine Tolerant Gradient Descent", NIPS 2017: the update nearest to its neighbours
-#     multi-krum          the mean of the best n − f − 2 (G. Damaskinos et al., "AggregaThor", MLSys 2019)
-#
-#     rule         holds while          costs
-#     median       f < n/2              reads every value; discards the most variation among honest devices
-#     trimmed:β    f ≤ β·n, β < ½       reads every value; the mean of n − 2βn values is nearer to the plain mean
-#     krum:f       n ≥ 2f + 3           n² distances; learns from one device per round
-#     multi-krum:f n ≥ 2f + 3           n² distances
-#
-# No rule weights updates by their pictures, because a device that claimed millions would outvote all others.
 
 _TOLERANCE: Final = 1e-9
 """Tolerance for products such as 0.29 · 100, which fall just below an integer in floating point."""

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from copy import deepcopy
 from dataclasses import replace
 from hashlib import sha256
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -25,6 +25,7 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model, QuantizedBackbone
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import NORM_EPSILON, Architecture, Layer, Norm, Role, Tensors, TensorSpec
+from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.initial import derive_profile
 from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
 from bitfleet.protocol.model.method import is_trained as is_trained_tensor
@@ -117,6 +118,20 @@ def weights_of(session: JobSession, row: Model, damaged: Collection[str]) -> str
 def features_file(session: JobSession, backbone: str) -> Export | None:
     """Return the newest ONNX file that computes a backbone's features, if there is one."""
     return session.scalar(_FEATURES_FILE, {"backbone": backbone})
+
+
+class FeatureShape(NamedTuple):
+    """The number of features, how many of them come before the layout's, and the most classes."""
+
+    inputs: int
+    roots: int
+    outputs: int
+
+
+def feature_shape(network: Architecture) -> FeatureShape:
+    weight_shape = network.layers[-1].weight_shape
+    assert weight_shape is not None, "the last layer is a classifier"
+    return FeatureShape(weight_shape[1], roots_of(network), network.classes)
 
 
 def features_step(integers: GlobalModel, precision: Precision) -> float:

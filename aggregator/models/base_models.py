@@ -31,9 +31,6 @@ from bitfleet.protocol.model.precision import Precision, join, parse_several
 from bitfleet.protocol.wire.messages import MAX_STEPS, Step
 
 # --- encoding ---
-# fp32, half                the whole model, as floats of 32 or 16 bits
-# uniform:b, step:Δ         the whole model, quantized; devices train on the rounded weights
-# delta:<recipe>            only the changes, with error feedback; the first step is the whole model at 8 bits
 
 FIRST: Final = "uniform:8"
 """The recipe for the first step, which has no previous state. The next step corrects its error."""

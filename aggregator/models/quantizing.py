@@ -121,11 +121,6 @@ def collect(context: JobContext) -> bool:
     return True
 
 
-def has_failed(context: JobContext, rung: str) -> bool:
-    """Whether the last attempt for a rung failed."""
-    return rung in _STATES.get(context, _State()).failures
-
-
 def due_for_retry(context: JobContext) -> set[str]:
     failures = _STATES.get(context, _State()).failures
     return {rung for rung, (_, retry_s) in failures.items() if retry_s <= context.fleet.monotonic()}
@@ -159,8 +154,8 @@ def as_wait(context: JobContext) -> Wait | None:
 
 def progress(context: JobContext, rung: str) -> str:
     """Say in a sentence that a rung is being quantized, or why that failed."""
-    if has_failed(context, rung):
-        wait = Wait(Why.NOT_QUANTIZED, rung, detail=failure(context, rung))
+    if why := failure(context, rung):
+        wait = Wait(Why.NOT_QUANTIZED, rung, detail=why)
     else:
         wait = as_wait(context) or Wait(Why.QUANTIZING, rung)
     return wait.sentence(context.job.rung_name)

@@ -34,8 +34,8 @@ SETTINGS_ACTION: Final = "change_settings"
 log = logging.getLogger("bitfleet.aggregator")
 
 
-def worst(falls: Iterable[Drop]) -> Drop | None:
-    return max(falls, key=lambda fall: fall.points, default=None)
+def worst(drops: Iterable[Drop]) -> Drop | None:
+    return max(drops, key=lambda drop: drop.points, default=None)
 
 
 def baseline(session: JobSession) -> int:
@@ -67,12 +67,12 @@ def latest(session: JobSession, precision: str, at_least: float = 0.0) -> Rating
     return Rating(*row) if row else None
 
 
-def began_with(session: JobSession, fall: Drop) -> int:
-    """Find the first version that was clearly worse than `fall.before`."""
-    rated = _history(session, fall.after.precision)
-    is_worse = rated.c.accuracy < fall.before.accuracy - FALL_POINTS / 100
-    worse = select(rated.c.version).where(rated.c.version > fall.before.version, is_worse)
-    return session.scalar(worse.order_by(rated.c.version).limit(1)) or fall.after.version
+def began_with(session: JobSession, drop: Drop) -> int:
+    """Find the first version that was clearly worse than `drop.before`."""
+    rated = _history(session, drop.after.precision)
+    is_worse = rated.c.accuracy < drop.before.accuracy - FALL_POINTS / 100
+    worse = select(rated.c.version).where(rated.c.version > drop.before.version, is_worse)
+    return session.scalar(worse.order_by(rated.c.version).limit(1)) or drop.after.version
 
 
 def _history(session: JobSession, precision: str) -> Subquery:
@@ -95,12 +95,12 @@ def released_drop(session: JobSession, context: JobContext) -> Drop | None:
     if not now and (reported := _by_devices(session, context)):
         now = [reported]
     now = [rating for rating in now if _may_have_fallen(session, rating)]
-    falls = (Drop(peak, rating) for rating in now if (peak := best(session, rating.precision)))
-    fall = worst(each for each in falls if each.before.version < each.after.version and each.exceeds(limit(context)))
-    if fall is None:
+    drops = (Drop(peak, rating) for rating in now if (peak := best(session, rating.precision)))
+    drop = worst(each for each in drops if each.before.version < each.after.version and each.exceeds(limit(context)))
+    if drop is None:
         return None
-    good = latest(session, fall.after.precision, at_least=fall.before.accuracy - FALL_POINTS / 200)
-    return Drop(good or fall.before, fall.after)
+    good = latest(session, drop.after.precision, at_least=drop.before.accuracy - FALL_POINTS / 200)
+    return Drop(good or drop.before, drop.after)
 
 
 def _may_have_fallen(session: JobSession, rating: Rating) -> bool:

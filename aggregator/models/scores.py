@@ -121,7 +121,7 @@ def total(scores: Scores) -> Score:
     return Score(*(sum(getattr(part, column.name) for part in parts) for column in fields(Score)))
 
 
-def has_validation(scores: Scores) -> bool:
+def _has_validation(scores: Scores) -> bool:
     """Whether the devices have validation pictures, and all have reported the accuracy on them."""
     is_reported = all(measured.validation_accuracy is not None for measured in scores.values())
     return is_reported and bool(total(scores).held_back)
@@ -130,7 +130,7 @@ def has_validation(scores: Scores) -> bool:
 def on_validation(scores: Scores) -> tuple[float, int]:
     """Return the accuracy on the validation pictures, and their number. Failing that, use all pictures."""
     score = total(scores)
-    if not has_validation(scores):
+    if not _has_validation(scores):
         return score.right / score.pictures, score.pictures
     right = sum(round((part.validation_accuracy or 0) * part.score.held_back) for part in scores.values())
     return right / score.held_back, score.held_back

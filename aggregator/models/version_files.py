@@ -1,7 +1,7 @@
-"""Put a new classifier on a backbone, without reading the backbone's weights again.
+"""Write the files of a version that is a backbone and a classifier, without reading the backbone's weights again.
 
-Only this module looks at the backbone's table of layers for that. What is known of each backbone stays in memory, so
-the first version after a start takes longer.
+Both files are stored as patches. The weights still have the digest of a whole model, because leaves and users download
+them by it. What is known of each backbone stays in memory, so the first version after a start takes longer.
 """
 
 import zlib
@@ -31,69 +31,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.regions import noise_pictures
 from bitfleet.protocol.model import patch
-from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.feature_layers import roots_of
 from bitfleet.protocol.model.precision import Precision, UInt8
-
-# --- the shape and the scale of a backbone's features ---
-# Only this module and `version_files` look at the backbone's table of layers for that.
-
-KEPT_SCALES: Final = 256
-"""Backbones whose scale is kept, so that a new label does not wait for it. Each takes a few kilobytes."""
-
-
-class FeatureShape(NamedTuple):
-    """The number of features, how many of them come before the layout's, and the most classes."""
-
-    inputs: int
-    roots: int
-    outputs: int
-
-
-class FeatureScale(NamedTuple):
-    """The real value of one feature code, and the codes of pictures of noise."""
-
-    step: float
-    noise_NI: UInt8
-
-
-_SCALES: Final = dict[tuple[str, str], FeatureScale]()
-
-
-def feature_shape(network: Architecture) -> FeatureShape:
-    weight_shape = network.layers[-1].weight_shape
-    assert weight_shape is not None, "the last layer is a classifier"
-    return FeatureShape(weight_shape[1], roots_of(network), network.classes)
-
-
-def feature_scale(context: JobContext, row: Model) -> FeatureScale:
-    """Raises BlobError or ModelError if the backbone has to be read, and is damaged."""
-    with context.store.reading() as session:
-        digest = backbone.integers_of(session, row)
-    scale = _SCALES.get((digest, row.rung))
-    if scale is None:
-        integers = context.models.read(digest)
-        precision = backbone.precision_at(row)
-        scale = FeatureScale(backbone.features_step(integers, precision), _noise_codes(integers, precision))
-        if len(_SCALES) >= KEPT_SCALES:
-            _SCALES.clear()
-        _SCALES[digest, row.rung] = scale
-    return scale
-
-
-def _noise_codes(integers: GlobalModel, precision: Precision) -> UInt8:
-    """Return the feature codes [N, I] of pictures of noise, which show how far away unrelated pictures are."""
-    network = IntegerNetwork.of(integers.network, precision, integers.tensors(precision))
-    features = network.architecture.layers[-1].inputs[0]
-    pictures_NCHW = noise_pictures(network.architecture.input_shape)
-    with one_thread():
-        return np.array([network.activations(each[None])[features].ravel() for each in pictures_NCHW], np.uint8)
-
-
-# --- the files of a version ---
-# Both are stored as patches. The weights still have the digest of a whole model, because leaves and users download them
-# by it. Both files are stored as patches. The weights still have the digest of a whole model, because leaves and users
-# download them by it. What is known of each backbone stays in memory, so the first version after a start takes longer.
 
 T = TypeVar("T")
 MOST_KEPT: Final = 12
@@ -243,3 +181,43 @@ def _with_all_pictures(job: ExportJob, tested: LabelledPictures | None) -> Expor
         return job
     pictures_KCHW = resized(tested.hold_out.pictures_NCHW[tested.positions_K], job.architecture.input_shape)
     return replace(job, pictures_NCHW=pictures_KCHW, labels_N=tested.labels_K)
+
+
+# --- the scale of a backbone's features, which solving a classifier needs ---
+
+KEPT_SCALES: Final = 256
+"""Backbones whose scale is kept, so that a new label does not wait for it. Each takes a few kilobytes."""
+
+
+class FeatureScale(NamedTuple):
+    """The real value of one feature code, and the codes of pictures of noise."""
+
+    step: float
+    noise_NI: UInt8
+
+
+_SCALES: Final = dict[tuple[str, str], FeatureScale]()
+
+
+def feature_scale(context: JobContext, row: Model) -> FeatureScale:
+    """Raises BlobError or ModelError if the backbone has to be read, and is damaged."""
+    with context.store.reading() as session:
+        digest = backbone.integers_of(session, row)
+    scale = _SCALES.get((digest, row.rung))
+    if scale is None:
+        integers = context.models.read(digest)
+        precision = backbone.precision_at(row)
+        scale = FeatureScale(backbone.features_step(integers, precision), _noise_codes(integers, precision))
+        if len(_SCALES) >= KEPT_SCALES:
+            _SCALES.clear()
+        _SCALES[digest, row.rung] = scale
+    return scale
+
+
+def _noise_codes(integers: GlobalModel, precision: Precision) -> UInt8:
+    """Return the feature codes [N, I] of pictures of noise, which show how far away unrelated pictures are."""
+    network = IntegerNetwork.of(integers.network, precision, integers.tensors(precision))
+    features = network.architecture.layers[-1].inputs[0]
+    pictures_NCHW = noise_pictures(network.architecture.input_shape)
+    with one_thread():
+        return np.array([network.activations(each[None])[features].ravel() for each in pictures_NCHW], np.uint8)

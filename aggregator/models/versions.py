@@ -63,6 +63,10 @@ def released(session: JobSession) -> dict[str, Model]:
     return {row.rung: row for row in rows}
 
 
+def released_and_candidates(session: JobSession) -> list[Model]:
+    return [*released(session).values(), *candidates(session)]
+
+
 @per_job
 def _released(session: JobSession) -> Select[Model]:
     """Jump through the index from one rung to the next. Grouping would read an entry for every version."""

@@ -209,9 +209,9 @@ def day_at(device: DeviceState, need: Alternative, pictures: float | None = None
     pictures = choice.inferences_per_day if pictures is None else pictures
     day = idle_day(device).with_pictures(pictures, reading_mj_of(device, need), need.energy_mj, Source(need.source))
     chosen = (each for each in choice.ways if (each.recipe, each.epochs) == (choice.recipe, choice.epochs))
-    way = next(chosen, TrainingPlan())
+    planned = next(chosen, TrainingPlan())
     training_source = Source(choice.training_source or Source.PREDICTED)
-    return replace(day, learning=Part(way.uplink_j), training=Part(way.training_j, training_source))
+    return replace(day, learning=Part(planned.uplink_j), training=Part(planned.training_j, training_source))
 
 
 def planned_day(device: DeviceState) -> Day | None:

@@ -3,8 +3,8 @@
 Only rungs that are needed or requested are worked on. A job has one round at a time, so labels and other work take
 turns: each model in use gets the new labels, then one round does something else. Neither can starve the other.
 
-`aggregator.scheduler.decisions` carries the actions out. `aggregator.scheduler.ladder.stages` has the stages that they lead
-versions through.
+`aggregator.scheduler.decisions` carries the actions out. `aggregator.scheduler.ladder.stages` has the stages that they
+lead versions through.
 """
 
 from collections.abc import Iterable, Iterator
@@ -229,7 +229,7 @@ def _turns(fleet: Snapshot) -> Iterator[Action]:
     """Turns come before training, which starts from their classifier and has to beat its scores."""
     for rung in fleet.rungs:
         version = rung.released
-        if version is not None and version.lacks_turns and version.has_files and not version.just_failed:
+        if version is not None and version.lacks_flips and version.has_files and not version.just_failed:
             yield FlipPictures(rung.name, version.number)
 
 

@@ -33,7 +33,7 @@ class Version:
         can_measure: whether a round would bring more scores.
         just_failed: whether a round that started from it has failed in the last minute.
         solved_in: the last round that asked for its sums; 0 if that was long ago.
-        lacks_turns: whether a device that is online should add a probe or turned copies to its sums.
+        lacks_flips: whether a device that is online should add a probe or turned copies to its sums.
     """
 
     number: int
@@ -52,7 +52,7 @@ class Version:
     comparison: Comparison = field(default_factory=Comparison)
     just_failed: bool = False
     solved_in: int = 0
-    lacks_turns: bool = False
+    lacks_flips: bool = False
     energy: EnergyWaits = field(default_factory=EnergyWaits)
 
 

@@ -1,6 +1,5 @@
 """Describe what a job is doing or waiting for. In a fleet's first minutes, this is the only sign of progress."""
 
-from collections import Counter
 from collections.abc import Collection
 from typing import Final
 
@@ -13,7 +12,7 @@ from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.rounds import closing, kinds, leaves, masked
 from bitfleet.aggregator.rounds.moves import ACCEPTING
-from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, resumes_at, terms_of
+from bitfleet.aggregator.scheduler.tasks import count_by_state, has_ended, newest_round, resumes_at, terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.tables import (
@@ -79,8 +78,7 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> str:
         return f"Round {current.number} is about to begin."
     if current.state not in ACCEPTING:
         return f"Round {current.number}: the next version is being made."
-    tasks = select(Task.state, func.count()).where(Task.round == current.number).group_by(Task.state)
-    counts: Counter[TaskState] = Counter(dict(session.execute(tasks).all()))
+    counts = count_by_state(session, current.number)
     at_leaves = leaves.tally(session, context, current)
     sent = counts[TaskState.ACCEPTED] + at_leaves.updates
     asked = counts.total() + at_leaves.devices

@@ -45,12 +45,12 @@ def release(
     with context.store.reading() as session:
         goes_back = base.on_trial and stored_models.was_released(session, made.backbone)
         made.missing = _missing(session, context, base)
-    fall = gate.lost_on_hold_out(context, current, kept)
-    if fall is not None and not (goes_back or is_move or must_pass()):
-        why = gate.note(context, fall)
+    drop = gate.lost_on_hold_out(context, current, kept)
+    if drop is not None and not (goes_back or is_move or must_pass()):
+        why = gate.note(context, drop)
         if base.on_trial:  # it is expected to fail sometimes, so that is not an incident
             return candidates.drop(context, current, why, Ending.HELD_BACK)
-        return Rejection(why, fall, ending=Ending.HELD_BACK)
+        return Rejection(why, drop, ending=Ending.HELD_BACK)
     settings = candidates.with_new_settings(context) if is_move else nullcontext()
     with settings, releasing(context, made, kept) as session:
         stages.retire(session, version=base.version)

@@ -25,6 +25,7 @@ from bitfleet.aggregator.models import classes, forgotten, ratings, versions
 from bitfleet.aggregator.planner.accuracy import Drop, Rating
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_rounds import IS_ROUND_OF_UPDATE
 from bitfleet.aggregator.storage.tables import Device, Model, Round, Update
 from bitfleet.aggregator.transport.leaves.messages import ModelFile
 from bitfleet.common.number_formats import plural
@@ -67,27 +68,27 @@ def lost_on_hold_out(context: JobContext, current: Round, kept: Iterable[ModelFi
 
 def lost(context: JobContext, rated: Iterable[Rating]) -> Drop | None:
     """Find the worst drop beyond the limit, from the last release or (since small drops add up) the best one."""
-    falls = []
+    drops = []
     with context.store.reading() as session:
         for rating in rated:
             last = ratings.latest(session, rating.precision)
             best = ratings.best(session, rating.precision)
             if last and Drop(last, rating).points > context.job.gate_points:
-                falls.append(Drop(last, rating))
+                drops.append(Drop(last, rating))
             elif (
                 best
                 and versions.release_rule(context.job).drifts
                 and Drop(best, rating).exceeds(ratings.limit(context))
             ):
-                falls.append(Drop(best, rating))
-    return ratings.worst(falls)
+                drops.append(Drop(best, rating))
+    return ratings.worst(drops)
 
 
-def note(context: JobContext, fall: Drop) -> str:
+def note(context: JobContext, drop: Drop) -> str:
     """Return the note for a round that the gate rolled back."""
-    accuracies = f"from {fall.before.accuracy:.2%} to {fall.after.accuracy:.2%}"
+    accuracies = f"from {drop.before.accuracy:.2%} to {drop.after.accuracy:.2%}"
     limit = context.job.gate_points
-    return f"rolled back: {fall.after.precision} falls {accuracies} on the hold-out set, limit {limit:g}"
+    return f"rolled back: {drop.after.precision} falls {accuracies} on the hold-out set, limit {limit:g}"
 
 
 def let_next_pass(session: JobSession, rejected: int) -> None:
@@ -153,9 +154,8 @@ def voted_down(context: JobContext, current: Round) -> Regression | None:
 
 def _reported_accuracy(session: JobSession, version: int) -> dict[str, float]:
     """Return the last accuracy that each device reported after training from a version."""
-    of_round = (Round.job == Update.job) & (Round.number == Update.round)
     trusted = select(Device.id).where(Device.quarantined == "")
-    rows = select(Update.device, Update.accuracy).join(Round, of_round).order_by(Update.received_at)
+    rows = select(Update.device, Update.accuracy).join(Round, IS_ROUND_OF_UPDATE).order_by(Update.received_at)
     meant = rows.where(Round.base_version == version, Update.accepted, Update.device.in_(trusted))
     return dict(session.execute(meant).all())
 

@@ -20,9 +20,9 @@ from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.rounds.moves import ACCEPTING, FAILED, MADE
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import fine_tuning
-from bitfleet.aggregator.scheduler.tasks import newest_round, note_put_off_at_leaf, terms_of
+from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView, Part
-from bitfleet.aggregator.storage import stored_rounds
+from bitfleet.aggregator.storage import entries, stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
@@ -152,7 +152,7 @@ def _store(context: JobContext, kind: RoundKind, note: SumNote, refusal: str, da
         if session.get(LeafSum, (note.round, note.leaf)) is not None:
             return
         if note.was_put_off:
-            note_put_off_at_leaf(session, context.name, note.round)
+            entries.PUT_OFF_AT_LEAF.put(session, note.round, context.name)
         if note.digest and kind.keeps_sums:
             kind.keep(session, context, row, data)
             row.digest = ""

@@ -12,6 +12,7 @@ from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.scheduler.view import Part
 from bitfleet.aggregator.storage import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_rounds import IS_ROUND_OF_UPDATE
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, Update
 
 # --- updates that devices have sent to this aggregator, without masks ---
@@ -35,12 +36,11 @@ def _direct_parts(session: JobSession, current: Round) -> list[Part]:
             for row in stored_sums.usable_sums(session, backbone)
         ]
     columns = select(Update.digest, Update.samples, Update.norm, Round.base_version, Task)
-    of_round = (Round.job == Update.job) & (Round.number == Update.round)
     joined = (
         columns.select_from(Update)
         .join(Task, Task.id == Update.task)
         .join(Device, Device.id == Update.device)
-        .join(Round, of_round)
+        .join(Round, IS_ROUND_OF_UPDATE)
     )
     rows = joined.where(Update.merged == current.number, Device.quarantined == "").order_by(Update.task)
     return [

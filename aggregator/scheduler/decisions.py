@@ -173,7 +173,7 @@ class _Standing(NamedTuple):
 
     @classmethod
     def of(cls, session: JobSession) -> Self:
-        rows = (*versions.released(session).values(), *versions.candidates(session))
+        rows = versions.released_and_candidates(session)
         paused = fine_tuning.under_way(session)
         return cls(tuple(row.version for row in rows), paused.number if paused else None)
 

@@ -42,6 +42,7 @@ from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage import columns, entries, stored_devices, stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.entries import START_TRAINING
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_rounds import IS_ROUND_OF_UPDATE
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, Update
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
 from bitfleet.protocol.costs.boards import board_of
@@ -85,7 +86,7 @@ def read_work(view: FleetView, *, trains: bool = True) -> Snapshot:
         is_inherited=top.is_inherited and len(top.coverage) < LEAST_CLASSES,
         lacking_classes=tuple(top.inputs["lacks"]) if top.is_inherited else (),
     )
-    if trains and any(rung.released and rung.released.lacks_turns for rung in found.rungs):
+    if trains and any(rung.released and rung.released.lacks_flips for rung in found.rungs):
         found = replace(found, is_installing=any(_is_being_installed(view, row) for row in released.values()))
     if not (trains and found.training_share and top.held_out):
         return found
@@ -177,7 +178,7 @@ def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Vers
         is_paced=is_paced,
         can_measure=validation.can_measure(view, row),
         solved_in=solved_in,
-        lacks_turns=row.released and bool(wanted_sums.flip_senders(view, row, 1)),
+        lacks_flips=row.released and bool(wanted_sums.flip_senders(view, row, 1)),
         energy=_energy_waits(view, row),
     )
 
@@ -382,7 +383,7 @@ def _labels_by_device(session: JobSession) -> dict[str, OwnLabels]:
     newest = newest_round(session)
     since = (newest.opened_at if newest else 0.0) - MONTH_DAYS * DAY_S
     metered = select(Device.id).where(columns.METERED_MB_PER_MONTH > 0)
-    is_its_round = (Round.job == Update.job) & (Round.number == Update.round) & (Round.kind == RoundCode.SOLVE)
+    is_its_round = IS_ROUND_OF_UPDATE & (Round.kind == RoundCode.SOLVE)
     repeats = func.count() / func.count(columns.ROUND_BACKBONE.distinct()) - 1
     counts = select(Update.device, repeats, func.max(Update.samples) - func.min(Update.samples)).join(
         Round, is_its_round

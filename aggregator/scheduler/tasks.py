@@ -1,6 +1,7 @@
 """A job's rounds and their tasks, without the state machine: queries, and the offers that ask devices for work."""
 
 import secrets
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
@@ -72,6 +73,11 @@ def tasks_of(session: JobSession, number: int, device: str | None = None) -> lis
     return list(session.scalars(rows.order_by(Task.device, Task.id)))
 
 
+def count_by_state(session: JobSession, number: int) -> Counter[TaskState]:
+    counts = select(Task.state, func.count()).where(Task.round == number).group_by(Task.state)
+    return Counter(dict(session.execute(counts).all()))
+
+
 def has_ended(job: Job, last: Round | None) -> bool:
     """Whether the job has finished its final round. `last` is its newest round."""
     limit = job.last_round
@@ -120,10 +126,6 @@ def was_put_off(session: JobSession, numbers: Collection[int]) -> bool:
     if session.scalar(own.limit(1)) is not None:
         return True
     return entries.PUT_OFF_AT_LEAF.get(session) in numbers
-
-
-def note_put_off_at_leaf(session: JobSession, job: str, number: int) -> None:
-    entries.PUT_OFF_AT_LEAF.put(session, number, job)
 
 
 def has_open_task(session: JobSession, device: str) -> bool:

@@ -25,6 +25,7 @@ from bitfleet.aggregator.scheduler import tasks
 from bitfleet.aggregator.scheduler.tasks import trains_everything
 from bitfleet.aggregator.storage import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.stored_rounds import IS_ROUND_OF_UPDATE
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, TaskState, Update
 
 T = TypeVar("T")
@@ -161,9 +162,7 @@ def read_histories(session: JobSession, before: int) -> dict[str, History]:
         asked[device] += count
         answered[device] += count if state is TaskState.ACCEPTED else 0
     part_s = defaultdict[str, list[float]](list)
-    took = select(Update.device, Update.received_at - Round.opened_at).join(
-        Round, (Round.job == Update.job) & (Round.number == Update.round)
-    )
+    took = select(Update.device, Update.received_at - Round.opened_at).join(Round, IS_ROUND_OF_UPDATE)
     for device, seconds in session.execute(
         took.where(Update.accepted, Update.round >= before - REMEMBERED).order_by(Update.round.desc())
     ):

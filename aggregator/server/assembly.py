@@ -37,48 +37,6 @@ from bitfleet.protocol.wire.messages import Status
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 from bitfleet.protocol.wire.topics import Topics
 
-# --- the status report that a leaf aggregator sends to its root every few seconds ---
-
-
-def leaf_report(fleet: FleetContext, advertised: str, port: int, host: str) -> LeafReport:
-    """Build the report. The leaf's address is the `advertised` URL, or else this host and port."""
-    place = f"[{host}]" if ":" in host else host or "127.0.0.1"
-    with fleet.store.of(None).reading() as session:
-        by_status = select(Device.status, func.count()).where(~Device.revoked).group_by(Device.status)
-        counts: dict[str, int] = dict(session.execute(by_status).all())
-        problems = health.current(session, fleet)
-    return LeafReport(
-        address=advertised or f"{'https' if fleet.keyring else 'http'}://{place}:{port}",
-        authority=fleet.keyring.authority.fingerprint if fleet.keyring else "",
-        members=sum(counts.values()),
-        online=counts.get(Status.ONLINE, 0),
-        jobs={name: _job_report(context) for name, context in fleet.jobs.items()},
-        version=installed_version(),
-        problems=[asdict(problem) for problem in problems],
-    )
-
-
-def _job_report(context: JobContext) -> LeafJob:
-    with context.store.reading() as session:
-        now = eligibility.fleet_view(session, context, 0)
-        ready = kinds.main_of(context.job).ready_devices(now) if opening.have_gathered(session, context) else 0
-        in_use = sorted(devices.precisions_in_use(session))
-        named = [asdict(each) for each in classes.proposals(session)]
-        ladder = leaf_ladder.report(now, ready) if context.job.rungs else None
-        # Stored sums and scores can be submitted without any device.
-        for_ladder = sum(each.news + each.scorers for each in ladder.backbones.values()) if ladder else 0
-        return LeafJob(
-            ready,
-            in_use,
-            named,
-            summary_view(session).model_dump(),
-            evaluation.reports(session),
-            stalled=closing.is_stalled(session, context, ready + for_ladder),
-            ladder=ladder,
-            gains=deployed.gains_here(session),
-        )
-
-
 Submit = Callable[[Callable[[], Any]], Any]
 """Runs a function on the thread that writes."""
 
@@ -192,3 +150,45 @@ def _prepare(context: JobContext, *, inherits_classes: bool, is_leaf: bool) -> N
                 "job %s: %s has no effect on this kind of fleet (docs/reference/settings.md)", context.name, key
             )
     context.models.release()
+
+
+# --- the status report that a leaf aggregator sends to its root every few seconds ---
+
+
+def leaf_report(fleet: FleetContext, advertised: str, port: int, host: str) -> LeafReport:
+    """Build the report. The leaf's address is the `advertised` URL, or else this host and port."""
+    place = f"[{host}]" if ":" in host else host or "127.0.0.1"
+    with fleet.store.of(None).reading() as session:
+        by_status = select(Device.status, func.count()).where(~Device.revoked).group_by(Device.status)
+        counts: dict[str, int] = dict(session.execute(by_status).all())
+        problems = health.current(session, fleet)
+    return LeafReport(
+        address=advertised or f"{'https' if fleet.keyring else 'http'}://{place}:{port}",
+        authority=fleet.keyring.authority.fingerprint if fleet.keyring else "",
+        members=sum(counts.values()),
+        online=counts.get(Status.ONLINE, 0),
+        jobs={name: _job_report(context) for name, context in fleet.jobs.items()},
+        version=installed_version(),
+        problems=[asdict(problem) for problem in problems],
+    )
+
+
+def _job_report(context: JobContext) -> LeafJob:
+    with context.store.reading() as session:
+        now = eligibility.fleet_view(session, context, 0)
+        ready = kinds.main_of(context.job).ready_devices(now) if opening.have_gathered(session, context) else 0
+        in_use = sorted(devices.precisions_in_use(session))
+        named = [asdict(each) for each in classes.proposals(session)]
+        ladder = leaf_ladder.report(now, ready) if context.job.rungs else None
+        # Stored sums and scores can be submitted without any device.
+        for_ladder = sum(each.news + each.scorers for each in ladder.backbones.values()) if ladder else 0
+        return LeafJob(
+            ready,
+            in_use,
+            named,
+            summary_view(session).model_dump(),
+            evaluation.reports(session),
+            stalled=closing.is_stalled(session, context, ready + for_ladder),
+            ladder=ladder,
+            gains=deployed.gains_here(session),
+        )

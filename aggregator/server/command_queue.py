@@ -1,4 +1,4 @@
-"""How the coordinator's thread runs functions: for other threads, and without being ended by their errors."""
+"""How the coordinator's thread runs functions: those of other threads go ahead of messages, and no error ends it."""
 
 import logging
 import threading

@@ -80,7 +80,6 @@ class Housekeeping:
 
 
 # --- the thread ---
-# It gives turns to the inbox, housekeeping, the publisher and the job loop. Waiting commands run after each turn.
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -1,4 +1,4 @@
-"""Read a job's test pictures again when their files change, or its scale of brightness."""
+"""Read a job's test pictures, and again when their files change, or its scale of brightness."""
 
 import logging
 import os
@@ -11,11 +11,17 @@ from hashlib import sha256
 from pathlib import Path
 from stat import S_ISDIR
 from typing import Final
+from zipfile import BadZipFile
+
+import numpy as np
+from numpy.lib.npyio import NpzFile
 
 from bitfleet.aggregator.config import ConfigError
 from bitfleet.aggregator.context import FleetContext, HoldOut, JobContext
 from bitfleet.aggregator.models import ratings
 from bitfleet.aggregator.server.assembly import Submit
+from bitfleet.export.errors import ExportError
+from bitfleet.export.pictures import load_pictures
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.networks import parse, with_levels
 
@@ -24,6 +30,53 @@ LOOKING_SHARE: Final = 0.005
 """The share of a processor that looking at a large folder may take."""
 
 log = logging.getLogger("bitfleet.aggregator")
+
+
+def load_hold_out(path: Path, network: Architecture | None = None, *, by_name: bool = False) -> HoldOut:
+    """Load held-out pictures from class folders, IDX files, or an .npz file with `pictures` and optional `labels`.
+
+    Args:
+        path: the file or folder.
+        network: the network that reads them; without it, only .npz files work, with pictures uint8[N, C, H, W].
+        by_name: whether folders are matched by name to classes that are added later.
+
+    Raises:
+        ConfigError: it cannot be read, or has the wrong content.
+    """
+    if network is None:
+        return _load_npz(path)
+    try:
+        found = load_pictures(path, network, names=() if by_name else None)
+    except (ExportError, OSError) as error:
+        raise ConfigError(f"holdout {error}") from error
+    if path.is_dir() and found.labels_N is None and not (by_name and found.names_N is not None):
+        raise ConfigError(
+            f"holdout {path}: expected a folder for each of the network's {network.classes} classes,"
+            f" or folders named 0 to {network.classes - 1}"
+        )
+    for note in found.notes:
+        log.warning("holdout %s: %s", path, note)
+    return HoldOut(found.pictures_NCHW, found.labels_N, found.names_N)
+
+
+def _load_npz(path: Path) -> HoldOut:
+    try:
+        with path.open("rb") as stream, NpzFile(stream, allow_pickle=False) as file:
+            arrays = {name: file[name] for name in file.files}
+    except (OSError, ValueError, EOFError, BadZipFile) as error:
+        raise ConfigError(f"holdout {path}: not a readable .npz file: {error}") from error
+    pictures = arrays.get("pictures")
+    labels = arrays.get("labels")
+    if pictures is None or pictures.dtype != np.uint8 or pictures.ndim != 4 or not len(pictures):
+        found = "none" if pictures is None else f"{pictures.dtype}{list(pictures.shape)}"
+        raise ConfigError(f"holdout {path}: pictures are {found}, expected uint8[N, C, H, W] with N above 0")
+    if labels is None:
+        return HoldOut(pictures)
+    if labels.shape != pictures.shape[:1] or labels.dtype.kind not in "iu":
+        raise ConfigError(
+            f"holdout {path}: labels are {labels.dtype}{list(labels.shape)}, expected whole numbers [{len(pictures)}]"
+        )
+    return HoldOut(pictures, labels.astype(np.int64))
 
 
 class HoldOutFiles:

@@ -50,6 +50,8 @@ def step(context: JobContext, until_s: float = inf) -> Step:
     return Step(has_moved, time.thread_time() - began_s)
 
 
+# --- the loop ---
+
 POLL_INTERVAL_S: Final = 5.0
 """How often an idle job is stepped anyway: a pause may have ended, or disk space been freed."""
 STEPS_S: Final = 0.1

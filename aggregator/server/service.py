@@ -16,18 +16,15 @@ from pathlib import Path
 from queue import Queue
 from threading import Lock
 from typing import Any, Final
-from zipfile import BadZipFile
 
-import numpy as np
 from fastapi import FastAPI
-from numpy.lib.npyio import NpzFile
 
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.control import bulk
-from bitfleet.aggregator.config import FLEET, SYSTEM, Config, ConfigError
-from bitfleet.aggregator.context import FleetContext, HoldOut, ignore
+from bitfleet.aggregator.config import FLEET, SYSTEM, Config
+from bitfleet.aggregator.context import FleetContext, ignore
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import watching
 from bitfleet.aggregator.health.notifications import notifying
@@ -37,13 +34,12 @@ from bitfleet.aggregator.server import logs
 from bitfleet.aggregator.server.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
-from bitfleet.aggregator.server.hold_out import HoldOutFiles, watching_hold_outs
+from bitfleet.aggregator.server.hold_out import HoldOutFiles, load_hold_out, watching_hold_outs
 from bitfleet.aggregator.server.home_assistant import HomeAssistant, earlier_prefixes
 from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.feed import Feed, watch_changes
 from bitfleet.aggregator.storage.state_dir import Endpoint
-from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, RoundState
 from bitfleet.aggregator.transport.beacon import announcing
 from bitfleet.aggregator.transport.certificates import Keyring
@@ -53,44 +49,11 @@ from bitfleet.aggregator.transport.mqtt.connection import Link
 from bitfleet.common.entry import importing
 from bitfleet.common.threads import call_in_thread
 from bitfleet.common.urls import BROKER_PORTS
-from bitfleet.export.errors import ExportError
-from bitfleet.export.pictures import load_pictures
-from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.plugins import Kind, Plugin, supervised_by
 from bitfleet.protocol.wire.envelope import AGGREGATOR
 from bitfleet.protocol.wire.ladder import encode_listing
 from bitfleet.protocol.wire.membership import prove_identity
 from bitfleet.protocol.wire.signing import SigningKey
-
-# --- time limits for calls to plug-ins ---
-# Python cannot stop a call, so each runs in a thread that can be left behind. Until that call returns, further calls to
-# its plug-in fail immediately. A plug-in is never called by two threads at once.
-
-PLUGIN_LIMITS_S: Final = {Kind.CODEC: 15.0, Kind.BIT_POLICY: 15.0, Kind.MERGE_RULE: 45.0}
-"""The coordinator waits for a codec or a policy, and a command waits 30 s for it. New labels wait for a rule."""
-S_PER_VALUE: Final = 3e-6
-"""Extra time for large arrays: 100 s to merge three updates of a ResNet18."""
-
-_TURNS: Final = defaultdict[tuple[Kind, str], Lock](Lock)
-
-
-def call_with_limit(plugin: Plugin, method: str, values: int, run: Callable[[], Any]) -> Any:
-    """Return the result of `run`. Raises PluginError if it fails, or if it or an earlier call is overdue."""
-    limit_s = PLUGIN_LIMITS_S[plugin.kind] + S_PER_VALUE * values
-
-    def end_hang(_: object) -> None:
-        plugin.hang = ""
-
-    with _TURNS[plugin.kind, plugin.name]:
-        if hang := plugin.hang:
-            raise plugin.error(hang)
-        result = call_in_thread(plugin.name, run)
-        if not wait([result], limit_s).done:
-            hang = plugin.hang = f"{method} has not returned within {limit_s:.0f} s"
-            result.add_done_callback(end_hang)
-            raise plugin.error(hang)
-    return result.result()
-
 
 SWITCH_S: Final = 0.0005
 """The interpreter's thread switch interval.
@@ -184,7 +147,7 @@ def open_service(  # noqa: PLR0915
 
         liveness.start(fleet, own_broker=config.own_broker)
         inbox: Queue[Any] = Queue()
-        boot = next_boot(store)
+        boot = store.count_start()
         link = Link(
             url=broker,
             topics=fleet.topics,
@@ -329,57 +292,6 @@ def add_page(app: FastAPI, api: ApiContext, folder: Path) -> None:
     dashboard.install(app, api)
 
 
-def next_boot(store: Store) -> int:
-    return store.count_start()
-
-
-def load_hold_out(path: Path, network: Architecture | None = None, *, by_name: bool = False) -> HoldOut:
-    """Load held-out pictures from class folders, IDX files, or an .npz file with `pictures` and optional `labels`.
-
-    Args:
-        path: the file or folder.
-        network: the network that reads them; without it, only .npz files work, with pictures uint8[N, C, H, W].
-        by_name: whether folders are matched by name to classes that are added later.
-
-    Raises:
-        ConfigError: it cannot be read, or has the wrong content.
-    """
-    if network is None:
-        return _load_npz(path)
-    try:
-        found = load_pictures(path, network, names=() if by_name else None)
-    except (ExportError, OSError) as error:
-        raise ConfigError(f"holdout {error}") from error
-    if path.is_dir() and found.labels_N is None and not (by_name and found.names_N is not None):
-        raise ConfigError(
-            f"holdout {path}: expected a folder for each of the network's {network.classes} classes,"
-            f" or folders named 0 to {network.classes - 1}"
-        )
-    for note in found.notes:
-        log.warning("holdout %s: %s", path, note)
-    return HoldOut(found.pictures_NCHW, found.labels_N, found.names_N)
-
-
-def _load_npz(path: Path) -> HoldOut:
-    try:
-        with path.open("rb") as stream, NpzFile(stream, allow_pickle=False) as file:
-            arrays = {name: file[name] for name in file.files}
-    except (OSError, ValueError, EOFError, BadZipFile) as error:
-        raise ConfigError(f"holdout {path}: not a readable .npz file: {error}") from error
-    pictures = arrays.get("pictures")
-    labels = arrays.get("labels")
-    if pictures is None or pictures.dtype != np.uint8 or pictures.ndim != 4 or not len(pictures):
-        found = "none" if pictures is None else f"{pictures.dtype}{list(pictures.shape)}"
-        raise ConfigError(f"holdout {path}: pictures are {found}, expected uint8[N, C, H, W] with N above 0")
-    if labels is None:
-        return HoldOut(pictures)
-    if labels.shape != pictures.shape[:1] or labels.dtype.kind not in "iu":
-        raise ConfigError(
-            f"holdout {path}: labels are {labels.dtype}{list(labels.shape)}, expected whole numbers [{len(pictures)}]"
-        )
-    return HoldOut(pictures, labels.astype(np.int64))
-
-
 def broker_address(config: Config, broker: BrokerUrl) -> Callable[[str], str]:
     """Return a function that maps the host a device used for the HTTP API to the broker URL for that device.
 
@@ -410,3 +322,33 @@ def _warn_of_openness(config: Config) -> None:
         )
     if child and config.broker_host in ports.LOOPBACK and not config.loopback_only:
         log.warning("HTTP listens on %s, but the broker only on this machine: set broker_host", config.http_host)
+
+
+# --- time limits for calls to plug-ins ---
+# Python cannot stop a call, so each runs in a thread that can be left behind. Until that call returns, further calls to
+# its plug-in fail immediately. A plug-in is never called by two threads at once.
+
+PLUGIN_LIMITS_S: Final = {Kind.CODEC: 15.0, Kind.BIT_POLICY: 15.0, Kind.MERGE_RULE: 45.0}
+"""The coordinator waits for a codec or a policy, and a command waits 30 s for it. New labels wait for a rule."""
+S_PER_VALUE: Final = 3e-6
+"""Extra time for large arrays: 100 s to merge three updates of a ResNet18."""
+
+_TURNS: Final = defaultdict[tuple[Kind, str], Lock](Lock)
+
+
+def call_with_limit(plugin: Plugin, method: str, values: int, run: Callable[[], Any]) -> Any:
+    """Return the result of `run`. Raises PluginError if it fails, or if it or an earlier call is overdue."""
+    limit_s = PLUGIN_LIMITS_S[plugin.kind] + S_PER_VALUE * values
+
+    def end_hang(_: object) -> None:
+        plugin.hang = ""
+
+    with _TURNS[plugin.kind, plugin.name]:
+        if hang := plugin.hang:
+            raise plugin.error(hang)
+        result = call_in_thread(plugin.name, run)
+        if not wait([result], limit_s).done:
+            hang = plugin.hang = f"{method} has not returned within {limit_s:.0f} s"
+            result.add_done_callback(end_hang)
+            raise plugin.error(hang)
+    return result.result()

@@ -45,6 +45,11 @@ from bitfleet.common.os_errors import REMEDIES
 from bitfleet.common.progress import Progress
 from bitfleet.protocol.wire.signing import KEY_BYTES
 
+
+class BackupError(AggregatorError):
+    """A backup cannot be written or restored. The message names the file and says what to do."""
+
+
 # --- the files of a state folder that a backup holds: no pictures, no features of single ones, no passwords ---
 
 _LEFT_OUT: Final = frozenset(
@@ -55,11 +60,7 @@ _OF_THE_AGENT: Final = ("models/*", "helper/*", "work/trained-folds*", "work/fol
 """What is kept from the folders of the agent of `serve --data`. The rest are its caches, and a camera's pictures."""
 
 
-class BackupError(AggregatorError):
-    """A backup cannot be written or restored. The message names the file and says what to do."""
-
-
-def list_files(state: Path, own: set[Path]) -> dict[str, Path]:
+def _list_files(state: Path, own: set[Path]) -> dict[str, Path]:
     """Return the files by their names in the archive, without the database. `own` are the files of this backup."""
     skipped = own | {state.resolve()} | _picture_sources(state)
     files = {}
@@ -71,7 +72,7 @@ def list_files(state: Path, own: set[Path]) -> dict[str, Path]:
     return files
 
 
-def read_without_secrets(path: Path) -> bytes:
+def _read_without_secrets(path: Path) -> bytes:
     """Return a file of remembered settings as a backup holds it."""
     try:
         return Memory.read(path).withhold_secrets().to_bytes()
@@ -79,7 +80,7 @@ def read_without_secrets(path: Path) -> bytes:
         return b""  # it stays damaged, so that a restored fleet asks for its settings
 
 
-def reject_broken_link(path: Path) -> None:
+def _reject_broken_link(path: Path) -> None:
     if path.is_symlink() and not path.exists():
         raise BackupError(f"{path} is a link to {path.readlink()}, which does not exist: is its disk mounted?")
 
@@ -111,8 +112,10 @@ def _files(path: Path, skipped: set[Path]) -> Iterator[Path]:
     elif path.is_file():
         yield path
     else:
-        reject_broken_link(path)
+        _reject_broken_link(path)
 
+
+# --- writing and restoring a backup ---
 
 INDEX: Final = "backup.json"
 FORMAT: Final = 1
@@ -159,7 +162,7 @@ def back_up(
         StoreError: its database is on a server and cannot be read.
         OSError, OutputError: the backup cannot be written; nothing is left behind.
     """
-    reject_broken_link(state / state_dir.BLOBS)
+    _reject_broken_link(state / state_dir.BLOBS)
     database = state_dir.database_of(state)
     if isinstance(database, Path) and not database.is_file():
         raise BackupError(f"{state} holds no {state_dir.DATABASE}: expected an aggregator's state folder")
@@ -172,7 +175,7 @@ def back_up(
             with tempfile.TemporaryDirectory(dir=scratch, prefix=_SCRATCH) as folder:
                 snapshot = Path(folder) / state_dir.DATABASE
                 _copy(database, snapshot)
-                files = {state_dir.DATABASE: snapshot} | list_files(state, {real})
+                files = {state_dir.DATABASE: snapshot} | _list_files(state, {real})
                 written = _write(file, target.suffix in {".gz", ".tgz"}, files, progress)
                 is_damaged = _damaged(snapshot, blobs, on_damage, intact=_sound_blobs(written))
             file.flush()
@@ -293,7 +296,7 @@ def _write(file: BinaryIO, is_gzipped: bool, files: Mapping[str, Path], progress
         for name in sorted(files, key=lambda name: name not in _IDENTITY):
             path = files[name]
             try:
-                source = io.BytesIO(read_without_secrets(path)) if path.name == MEMORY_FILE else path.open("rb")
+                source = io.BytesIO(_read_without_secrets(path)) if path.name == MEMORY_FILE else path.open("rb")
             except FileNotFoundError:  # a running agent replaces its files; `_damaged` names a missing blob
                 continue
             with source:
@@ -339,7 +342,7 @@ def restore(
         StoreError: this version cannot read the backup's database, or the target database is not empty.
         OSError: the folder cannot be written; nothing is left behind.
     """
-    reject_broken_link(state)
+    _reject_broken_link(state)
     if state.exists() and any(state.iterdir()):
         raise BackupError(f"state folder {state} is not empty: move it, or restore into another folder")
     state = state.resolve()  # a link stays, and the files go to its disk

@@ -1,4 +1,4 @@
-"""Typed access to the key-value table. Every kind of entry but the training log and the fleet id is listed here.
+"""Typed access to the key-value table. Every kind of entry but the totals in `history` and the fleet id is listed here.
 
 The prefixes and encodings are stored, so they must not change.
 """

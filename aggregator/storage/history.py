@@ -1,5 +1,6 @@
-"""The history of devices' energy, traffic and accuracy. Hourly rows are kept for weeks, and daily rows for years.
+"""The history of devices' energy, traffic and accuracy, and the totals of each round of fine-tuning.
 
+Hourly rows are kept for weeks, and daily rows for years.
 Figures accumulate in a session and are written when it commits. Fleet totals have their own rows, so that showing them
 does not require summing a million device rows.
 """

@@ -2,6 +2,9 @@
 
 Building a statement takes longer than running it, so each is built once for the same arguments. Results are not kept
 between sessions: nearly every step changes the tables that the next one reads, and keeping them saved only 8 %.
+
+The `stored_*` modules have a job's queries, so that the ladder and retention compose no SQL of their own. They avoid
+times as arguments, so that statements can be reused. Their cost must not grow with the past rounds and versions.
 """
 
 import re

@@ -10,9 +10,12 @@ from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.queries import as_dict, as_first, as_list, as_rows, as_set
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import BaseStep, Model, Round, RoundCode, RoundState
+from bitfleet.aggregator.storage.tables import BaseStep, Model, Round, RoundCode, RoundState, Update
 
 IS_TUNING: Final = Round.kind == RoundCode.TUNE
+
+IS_ROUND_OF_UPDATE: Final = (Round.job == Update.job) & (Round.number == Update.round)
+
 _NEWEST_FIRST: Final = Round.number.desc()
 _ASKS_FOR_FEATURES: Final = Round.kind.in_([RoundCode.SOLVE, RoundCode.SCORE])
 

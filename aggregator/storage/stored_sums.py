@@ -25,6 +25,7 @@ from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.queries import OWN_JOB, as_dict, as_list, as_rows, as_set, once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_devices import IS_MEMBER, capable_members, has_capability
+from bitfleet.aggregator.storage.stored_rounds import IS_ROUND_OF_UPDATE
 from bitfleet.aggregator.storage.tables import IS_OUTLIER, MASKED, Device, DeviceSums, Round, Update
 from bitfleet.protocol.wire.messages import Status
 
@@ -187,8 +188,7 @@ def rejected_since_stored(session: JobSession, backbone: str, names: Collection[
     sums = DeviceSums
     is_stored = (sums.job == Device.job) & _IS_ITS_DEVICE & (sums.backbone == backbone)
     is_since = (Update.device == Device.id) & (Update.received_at >= func.coalesce(sums.received_at, 0))
-    is_its_round = (Round.job == Update.job) & (Round.number == Update.round)
-    rejections = select(Update.task).join(Round, is_its_round).where(is_since, ~Update.accepted)
+    rejections = select(Update.task).join(Round, IS_ROUND_OF_UPDATE).where(is_since, ~Update.accepted)
     is_rejected = rejections.where(columns.ROUND_BACKBONE == backbone).exists()
     return set(session.scalars(select(Device.id).outerjoin(sums, is_stored).where(Device.id.in_(names), is_rejected)))
 

@@ -9,7 +9,7 @@ from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.queries import as_dict, as_list, as_rows, as_set, once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_devices import IS_MEMBER, has_capability
-from bitfleet.aggregator.storage.stored_rounds import IS_TUNING
+from bitfleet.aggregator.storage.stored_rounds import IS_ROUND_OF_UPDATE, IS_TUNING
 from bitfleet.aggregator.storage.tables import Device, LeafSum, PrunedUpdates, Round, RoundCode, Task, TaskState, Update
 from bitfleet.protocol.errors import Refusal
 from bitfleet.protocol.wire.messages import EnergySource
@@ -17,7 +17,6 @@ from bitfleet.protocol.wire.tasks import BACKGROUND, ENDS_EARLY, SAVING_ENERGY, 
 
 OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
 _TUNING: Final = select(Round.number).where(IS_TUNING)
-_IS_ITS_ROUND: Final = (Round.job == Update.job) & (Round.number == Update.round)
 _IS_UNMERGED: Final = (
     Update.accepted & Update.merged.is_(None) & exists().where(Device.id == Update.device, Device.quarantined == "")
 )
@@ -100,12 +99,12 @@ def count_unmerged(session: JobSession, rounds: tuple[int, ...]) -> int:
 @as_rows
 def late_scores() -> Select[str, str]:
     """Return the backbone and the digest of each score that awaits merging."""
-    scored = select(columns.ROUND_SCORED).where(_IS_ITS_ROUND).scalar_subquery()
+    scored = select(columns.ROUND_SCORED).where(IS_ROUND_OF_UPDATE).scalar_subquery()
     return select(scored, Update.digest).where(_IS_UNMERGED, scored != "")
 
 
 def is_score_for(backbone: str) -> columns.Condition:
-    return exists().where(_IS_ITS_ROUND, columns.ROUND_SCORED == backbone)
+    return exists().where(IS_ROUND_OF_UPDATE, columns.ROUND_SCORED == backbone)
 
 
 class ScoreTask(NamedTuple):
@@ -119,7 +118,11 @@ class ScoreTask(NamedTuple):
 def merged_scores(session: JobSession, number: int) -> dict[str, ScoreTask]:
     """Describe the scores that a round merges, by task."""
     accuracy = case((has_capability(VALIDATION_ACCURACY), Update.accuracy))
-    rows = select(Update.task, Round.base_version, Task.source, accuracy).select_from(Update).join(Round, _IS_ITS_ROUND)
+    rows = (
+        select(Update.task, Round.base_version, Task.source, accuracy)
+        .select_from(Update)
+        .join(Round, IS_ROUND_OF_UPDATE)
+    )
     rows = rows.join(Task, Task.id == Update.task).join(Device, Device.id == Update.device)
     rows = rows.where(Update.merged == number)
     return {task: ScoreTask._make(rest) for task, *rest in session.execute(rows)}
@@ -155,7 +158,7 @@ def first_taught(session: JobSession, device: str, after: float) -> int | None:
     pruned = select(PrunedUpdates).filter_by(device=device, refusal="").where(PrunedUpdates.last_at > after)
     if session.scalar(pruned) is not None:
         return 0
-    rounds = select(Update.round).join(Round, _IS_ITS_ROUND).where(Round.kind != RoundCode.SCORE)
+    rounds = select(Update.round).join(Round, IS_ROUND_OF_UPDATE).where(Round.kind != RoundCode.SCORE)
     rounds = rounds.where(Update.device == device, Update.accepted, Update.received_at > after)
     return session.scalar(rounds.order_by(Update.round).limit(1))
 

@@ -1,4 +1,12 @@
-"""The fleet's certificate authority, which issues certificates to the aggregator and to each device."""
+"""The fleet's certificate authority, which issues certificates to the aggregator and to each device.
+
+Keys are ECDSA on P-256, which OpenSSL, Java, Erlang and browsers all accept in TLS. They do not all accept Ed25519,
+with which devices sign their envelopes. A fleet trusts only this authority, and each certificate has a single purpose.
+A device therefore cannot impersonate a server, under any name or address.
+
+CA and server certificates are valid from 1970, because a Raspberry Pi boots with that date and must connect before it
+can learn the time.
+"""
 
 import ipaddress
 import re
@@ -21,14 +29,6 @@ from bitfleet.aggregator.storage.state_dir import AUTHORITY, SecretError, read_o
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.protocol.wire.envelope import AGGREGATOR
 from bitfleet.protocol.wire.membership import fingerprint
-
-# --- the authority ---
-# Keys are ECDSA on P-256, which OpenSSL, Java, Erlang and browsers all accept in TLS. They do not all accept Ed25519,
-# with which devices sign their envelopes. A fleet trusts only this authority, and each certificate has a single
-# purpose. A device therefore cannot impersonate a server, under any name or address.
-#
-# CA and server certificates are valid from 1970, because a Raspberry Pi boots with that date and must connect before it
-# can learn the time.
 
 AUTHORITY_KEY: Final = "ca.key"
 AUTHORITY_YEARS: Final = 30

@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from bitfleet.aggregator.config import ConfigError
-from bitfleet.aggregator.server.service import load_hold_out
+from bitfleet.aggregator.server.hold_out import load_hold_out
 from bitfleet.datasets import load
 from bitfleet.export.pictures import load_pictures
 from bitfleet.protocol import networks

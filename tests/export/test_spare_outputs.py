@@ -8,7 +8,7 @@ import numpy.typing as npt
 import pytest
 from PIL import Image
 
-from bitfleet.aggregator.server.service import load_hold_out
+from bitfleet.aggregator.server.hold_out import load_hold_out
 from bitfleet.edge.inference.answers import Answer, Classifier
 from bitfleet.edge.inference.runtime import ModelSlot, Serving
 from bitfleet.edge.inference.session import session_of, verified_session

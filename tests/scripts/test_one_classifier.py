@@ -10,7 +10,7 @@ from support.inputs.photographs import photographs
 
 import bitfleet
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.server.service import load_hold_out
+from bitfleet.aggregator.server.hold_out import load_hold_out
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library

@@ -212,9 +212,9 @@ def accept_fall(context: JobContext) -> None:
         raise CommandRefused(Fault.CONFLICT, "accuracy did not fall, since the harmful updates were left out")
     with context.store.transaction() as session:
         if incident.kind is Kind.HELD_BACK:
-            gate.let_next_pass(session, incident.fall.after.version)
+            gate.let_next_pass(session, incident.drop.after.version)
         else:
-            ratings.set_baseline(session, incident.fall.after.version)
+            ratings.set_baseline(session, incident.drop.after.version)
     rounds.end_rest(context)
 
 

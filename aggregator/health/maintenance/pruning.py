@@ -144,7 +144,7 @@ def _with_pauses(session: JobSession, numbers: Collection[int]) -> set[int]:
 
 def _needed_versions(session: JobSession, context: JobContext) -> set[int]:
     """List the versions that are in use, that others are compared with, or that can still be restored or run."""
-    in_use = [*versions.released(session).values(), *versions.candidates(session)]
+    in_use = versions.released_and_candidates(session)
     found = {0, backbone.origin(session).version, *(row.version for row in in_use)}
     found.update(file.version for row in in_use if (file := backbone.features_file(session, row.backbone)))
     for precision in (ratings.BY_DEVICES, *session.scalars(select(Export.precision).distinct())):

@@ -195,7 +195,7 @@ def _quantize_again(context: JobContext, origin: Model, rung: str, digest: str) 
         if candidates.discard_old_rounding(session, rung):
             return True
     quantizing.request(context, origin.backbone, origin.digest, rung, expected=digest)
-    return not quantizing.has_failed(context, rung)
+    return not quantizing.failure(context, rung)
 
 
 def _has_damaged(context: JobContext, row: Model) -> bool:

@@ -197,7 +197,7 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
         models = [model for model in models if not forgetting.is_erased(session, model)]
         found |= {row.digest: FileKind.MODEL for row in forgetting.kept_backbones(session)}
         found |= {row.digest: FileKind.MODEL for row in backbone.all_origins(session)}  # rungs are made from them
-        models += [*versions.released(session).values(), *versions.candidates(session)]
+        models += versions.released_and_candidates(session)
         tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
         found |= {file.digest: FileKind.EXPORT for file in tried if file is not None}
         trained = (session.get(Round, model.version) for model in models if not model.backbone)
@@ -209,9 +209,9 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
     if (
         context is not None
         and (late_scores or not keeps_all_versions)
-        and (fall := ratings.released_drop(session, context))
+        and (drop := ratings.released_drop(session, context))
     ):
-        good = session.get_one(Model, fall.before.version)
+        good = session.get_one(Model, drop.before.version)
         models += [] if forgotten.is_withheld(session, good) else [good]
     for _, files in _with_exports(session, models):
         found |= files

@@ -46,33 +46,6 @@ from bitfleet.protocol.classifier.class_names import (
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.wire.messages import FOLD_ORDERS, Classes, ClassSource
 
-# --- fold orders, which devices with pictures get in turn, with the class names (BF-240) ---
-
-MOST_LISTED: Final = 4 * FOLD_ORDERS
-"""Further devices get their order by chance, which spreads that many well enough."""
-
-
-def with_fold_orders(session: JobSession) -> list[str]:
-    """Name the job's first devices with pictures."""
-    return entries.FOLD_ORDERS.get(session) or []
-
-
-def fold_order_of(device: str, first: Sequence[str]) -> int:
-    """`first` is from `with_fold_orders`."""
-    return (first.index(device) if device in first else crc32(device.encode())) % FOLD_ORDERS
-
-
-def _assign_fold_order(session: JobSession, device: str) -> int:
-    """Return a device's order. In a small fleet, a new device takes over the order of one that has left."""
-    first = with_fold_orders(session)
-    if device not in first and len(first) < MOST_LISTED:
-        members = set(session.scalars(select(Device.id).where(Device.id.in_(first), devices.belongs(session))))
-        free = next((at for at, name in enumerate(first) if name not in members), len(first))
-        first[free : free + 1] = [device]
-        entries.FOLD_ORDERS.put(session, first)
-    return fold_order_of(device, first)
-
-
 log = logging.getLogger(__name__)
 
 _ASKED: Final = WeakKeyDictionary[JobContext, dict[str, str]]()
@@ -461,3 +434,30 @@ def _grouped_names(session: JobSession) -> Executable:
     proposed = select(Device.id, columns.CLASS_SOURCE.label("source"), columns.CLASSES.label("names"))
     each = proposed.where(devices.belongs(session)).subquery()
     return select(func.min(each.c.id), each.c.source, each.c.names, func.count()).group_by(each.c.source, each.c.names)
+
+
+# --- fold orders, which devices with pictures get in turn, with the class names (BF-240) ---
+
+MOST_LISTED: Final = 4 * FOLD_ORDERS
+"""Further devices get their order by chance, which spreads that many well enough."""
+
+
+def with_fold_orders(session: JobSession) -> list[str]:
+    """Name the job's first devices with pictures."""
+    return entries.FOLD_ORDERS.get(session) or []
+
+
+def fold_order_of(device: str, first: Sequence[str]) -> int:
+    """`first` is from `with_fold_orders`."""
+    return (first.index(device) if device in first else crc32(device.encode())) % FOLD_ORDERS
+
+
+def _assign_fold_order(session: JobSession, device: str) -> int:
+    """Return a device's order. In a small fleet, a new device takes over the order of one that has left."""
+    first = with_fold_orders(session)
+    if device not in first and len(first) < MOST_LISTED:
+        members = set(session.scalars(select(Device.id).where(Device.id.in_(first), devices.belongs(session))))
+        free = next((at for at, name in enumerate(first) if name not in members), len(first))
+        first[free : free + 1] = [device]
+        entries.FOLD_ORDERS.put(session, first)
+    return fold_order_of(device, first)

@@ -307,9 +307,9 @@ def training_options(job: JobSettings, codecs: Collection[str]) -> tuple[Trainin
     return tuple(options) or (usual,)
 
 
-def learning_value(way: TrainingOption, samples: int, mean_samples: float) -> float:
+def learning_value(training: TrainingOption, samples: int, mean_samples: float) -> float:
     """What the updates of a device with `samples` pictures add to the fleet's accuracy."""
-    return POINTS * way.quality * samples / mean_samples if samples and mean_samples else 0.0
+    return POINTS * training.quality * samples / mean_samples if samples and mean_samples else 0.0
 
 
 _SCALE = 0.01

@@ -79,7 +79,7 @@ def _cheapest_budget(
     cheapest = min(reachable, key=partial(_picture_mj, device), default=None)
     if cheapest is None or not info.budget_share:
         return None
-    rounds_j = min((way.uplink_j + way.training_j for way in choice.ways), default=0.0)
+    rounds_j = min((each.uplink_j + each.training_j for each in choice.ways), default=0.0)
     needed_j = daily_j(_picture_mj(device, cheapest), inferences) + rounds_j
     waiting_j = expected_waiting_j(device)
     if budgets.keeps_budget(device):

@@ -315,7 +315,7 @@ def _limits(common: Common, fixed: Sequence[Option]) -> dict[str, float]:
 
 def uses(option: Option) -> dict[str, float]:
     """Return an option's usage of the fleet's limits."""
-    return {FLEET_ENERGY: option.day.work_j, FLEET_UPLINK: float(option.way.payload_bytes)}
+    return {FLEET_ENERGY: option.day.work_j, FLEET_UPLINK: float(option.training.payload_bytes)}
 
 
 def _solved(cases: Sequence[_Case], at_most: Mapping[str, float], at_least: Mapping[str, int]) -> _Found:
@@ -399,7 +399,7 @@ def _why_not(case: _Case, option: Option, better: Option, least: int) -> Reason:
 def _inputs(case: _Case, option: Option, *, feasible: bool) -> DeviceChoice:
     """The basis of a decision, for `explain`."""
     member = case.member
-    same_way = [each for each in case.options if each.way == option.way]
+    same_training = [each for each in case.options if each.training == option.training]
     limit_j = member.limits.j_per_day
     for_network_j = limit_j and max(0.0, limit_j - option.day.waiting_j - option.day.reading.joules)
     other_limits = replace(member.limits, j_per_day=None, download_bytes=None)
@@ -410,14 +410,14 @@ def _inputs(case: _Case, option: Option, *, feasible: bool) -> DeviceChoice:
         limit_j=limit_j,
         smallest_j_per_day=min(reachable_j, default=None),
         inferences_per_day=member.inferences_per_day,
-        recipe=option.way.recipe,
-        epochs=option.way.epochs,
+        recipe=option.training.recipe,
+        epochs=option.training.epochs,
         uses=uses(option),
         history_mj=dict(member.costs),
         training_source=member.training_source.value,
         doubts=list(member.doubts),
-        needs=[alternative_of(member, each) for each in same_way],
-        ways=[_way(each) for each in case.options if each.precision == option.precision],
+        needs=[alternative_of(member, each) for each in same_training],
+        ways=[_training_plan(each) for each in case.options if each.precision == option.precision],
     )
 
 
@@ -438,11 +438,11 @@ def alternative_of(member: Member, option: Option) -> Alternative:
     return found if option.download_bytes is None else found | Alternative(download_bytes=option.download_bytes)
 
 
-def _way(option: Option) -> TrainingPlan:
+def _training_plan(option: Option) -> TrainingPlan:
     return TrainingPlan(
-        recipe=option.way.recipe,
-        epochs=option.way.epochs,
-        payload_bytes=option.way.payload_bytes,
+        recipe=option.training.recipe,
+        epochs=option.training.epochs,
+        payload_bytes=option.training.payload_bytes,
         uplink_j=option.day.learning.joules,
         training_j=option.day.training.joules,
         learning=option.learning,

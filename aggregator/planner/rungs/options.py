@@ -93,7 +93,7 @@ class Member:
         samples: its number of pictures, or 0 if it does not train.
         training_mj: the energy per picture and epoch in its last training; None if it never trained.
         training_source: the source of `training_mj`.
-        ways: its possible recipes and epochs, the default first; at least one.
+        training_options: its possible recipes and epochs, the default first; at least one.
         doubts: the reasons why measurements were ignored.
         processor: the board or processor name that it reports.
         kernels: its native kernels for low-bit weights (`Birth.kernels`).
@@ -120,7 +120,7 @@ class Member:
     samples: int = 0
     training_mj: float | None = None
     training_source: Source = Source.PREDICTED
-    ways: tuple[TrainingOption, ...] = (TrainingOption("", 0),)
+    training_options: tuple[TrainingOption, ...] = (TrainingOption("", 0),)
     previous: Previous | None = None
     doubts: tuple[str, ...] = ()
     processor: str = ""
@@ -291,7 +291,7 @@ class Option:
     """A precision, recipe and number of epochs for one device, with their day and expected accuracy."""
 
     precision: Precision
-    way: TrainingOption
+    training: TrainingOption
     inference: Inference
     day: Day
     latency_ms: float | None
@@ -338,32 +338,37 @@ def options_of(common: Common, member: Member) -> list[Option]:
     if training_mj is None:
         training_mj = common.predicted_training_mj(member.processor, has_engine=member.has_engine)
     return [
-        _option(common, member, precision, way, found[str(precision)], training_mj)
+        _option(common, member, precision, training, found[str(precision)], training_mj)
         for precision in member.precisions
-        for way in member.ways
+        for training in member.training_options
     ]
 
 
 def _option(
-    common: Common, member: Member, precision: Precision, way: TrainingOption, inference: Inference, training_mj: float
+    common: Common,
+    member: Member,
+    precision: Precision,
+    training: TrainingOption,
+    inference: Inference,
+    training_mj: float,
 ) -> Option:
     name = str(precision)
     rounds = common.rounds_per_day if member.samples else 0.0
     reading_mj = member.reading_mj.get(name, 0.0)
     day = replace(
         member.idle.with_pictures(member.inferences_per_day, reading_mj, inference.energy_mj, inference.source),
-        learning=Part(rounds * common.uplink_mj(way.payload_bytes) / MJ_PER_J if rounds else 0.0),
-        training=Part(rounds * training_mj * member.samples * way.epochs / MJ_PER_J, member.training_source),
+        learning=Part(rounds * common.uplink_mj(training.payload_bytes) / MJ_PER_J if rounds else 0.0),
+        training=Part(rounds * training_mj * member.samples * training.epochs / MJ_PER_J, member.training_source),
     )
     return Option(
         precision=precision,
-        way=way,
+        training=training,
         inference=inference,
         day=day,
         latency_ms=_latency_ms(common, member, name),
         memory_bytes=common.memory_bytes[name],
         accuracy=common.accuracy[name],
-        learning=learning_value(way, member.samples, common.mean_samples),
+        learning=learning_value(training, member.samples, common.mean_samples),
         download_bytes=member.download_bytes.get(name),
         named=common.named,
         beats=common.beats.get(name, ()),
@@ -419,7 +424,8 @@ def standing(member: Member) -> Previous | None:
 
 
 def same(option: Option, last: Previous) -> bool:
-    return (str(option.precision), option.way.recipe, option.way.epochs) == (last.precision, last.recipe, last.epochs)
+    training = option.training
+    return (str(option.precision), training.recipe, training.epochs) == (last.precision, last.recipe, last.epochs)
 
 
 def bonus(option: Option, last: Previous | None) -> float:

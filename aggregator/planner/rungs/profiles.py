@@ -60,11 +60,12 @@ class Profiles:
     def with_options(self, member: Member, device: DeviceState, common: Common) -> Member:  # noqa: ARG002
         precisions = tuple(capabilities.runnable(device, self.offered_to(device)))
         training_mj, training_source = self.training_mj.get(device.id, (None, Source.PREDICTED))
+        options = training_options(self.job, device.info.codecs) if member.samples else member.training_options
         return replace(
             member,
             precisions=precisions,
             reading_mj=dict.fromkeys(map(str, precisions), device.info.frame_mj),
-            ways=training_options(self.job, device.info.codecs) if member.samples else member.ways,
+            training_options=options,
             training_mj=training_mj,
             training_source=training_source,
         )

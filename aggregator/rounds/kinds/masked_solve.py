@@ -15,8 +15,8 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models import classes, versions
+from bitfleet.aggregator.models.backbone import feature_shape
 from bitfleet.aggregator.models.classes import hides_classes
-from bitfleet.aggregator.models.version_files import feature_shape
 from bitfleet.aggregator.rounds.kinds.base import Checked, Tally
 from bitfleet.aggregator.rounds.kinds.solve import FeatureTotal, Solve
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, wanted_sums

@@ -21,8 +21,9 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import backbone, classes, test_pictures, version_files, versions
+from bitfleet.aggregator.models.backbone import feature_shape
 from bitfleet.aggregator.models.base_models import BaseModel
-from bitfleet.aggregator.models.version_files import feature_scale, feature_shape
+from bitfleet.aggregator.models.version_files import feature_scale
 from bitfleet.aggregator.planner.next_work import can_release
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import committing, gate

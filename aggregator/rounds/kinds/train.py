@@ -210,8 +210,8 @@ class Train(WeightKind, MainKind):
         made, choices, to_run = _next_version(context, current)
         chosen = {each.precision for _, each in choices if each.precision}
         kept = exports.for_release(context, made, chosen) if to_run == made.version else []
-        if (fall := gate.lost_on_hold_out(context, current, kept)) is not None:
-            return Rejection(gate.note(context, fall), fall, ending=Ending.HELD_BACK)
+        if (drop := gate.lost_on_hold_out(context, current, kept)) is not None:
+            return Rejection(gate.note(context, drop), drop, ending=Ending.HELD_BACK)
         _release(context, made, kept, choices, to_run)
         return None
 

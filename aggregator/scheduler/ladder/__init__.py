@@ -23,7 +23,7 @@ WITHDRAWN_AT_ROOT: Final = 0
 
 def backbones(session: JobSession) -> set[str]:
     """Return the keys of the backbones of released versions and candidates."""
-    return {row.backbone for row in (*versions.released(session).values(), *versions.candidates(session))}
+    return {row.backbone for row in versions.released_and_candidates(session)}
 
 
 def carries_labels(row: Model) -> bool:

@@ -1,6 +1,7 @@
 """Devices on a budget: which sums and scores they are spared, and which wait for their energy.
 
-A bystander is such a device that neither runs a rung nor waits for it. Without budgets, all of this takes one query.
+A non-user of a rung is such a device that neither runs it nor waits for it.
+Without budgets, all of this takes one query.
 """
 
 from collections import Counter
@@ -28,10 +29,6 @@ from bitfleet.protocol.model.rungs import needs_training, parse_rung
 def members(session: JobSession) -> dict[str, BudgetedDevice]:
     """Return the job's devices that have a budget and pictures, by name."""
     return session.once(stored_devices.on_budget)
-
-
-def without_energy(session: JobSession) -> set[str]:
-    return stored_devices.without_energy(session)
 
 
 def _members_among(session: JobSession, names: Collection[str]) -> list[BudgetedDevice]:
@@ -101,11 +98,11 @@ def urgency_of_sums(session: JobSession, model: Model, names: Collection[str]) -
 
 def waiting_to_sum(session: JobSession, model: Model, due: set[str]) -> set[str]:
     """Name those of the `due` devices whose sums wait for their energy."""
-    return _may_wait(urgency_of_sums(session, model, due & without_energy(session)))
+    return _may_wait(urgency_of_sums(session, model, due & stored_devices.without_energy(session)))
 
 
 def spared_sums(session: JobSession, model: Model, due: set[str]) -> set[str]:
-    """Name the bystanders among the `due` devices whose pictures a lower rung can do without.
+    """Name the non-users among the `due` devices whose pictures a lower rung can do without.
 
     The top rung needs all pictures, since other models are compared with it. Stored sums are always renewed, or deleted
     pictures would stay. Each aggregator uses only the tolerance of its own devices, and offline devices use it first.
@@ -148,11 +145,11 @@ def urgency_of_scores(session: JobSession, model: Model, names: Collection[str])
 
 def waiting_to_score(session: JobSession, model: Model, due: set[str]) -> set[str]:
     """Name those of the `due` devices whose scores wait for their energy."""
-    return _may_wait(urgency_of_scores(session, model, due & without_energy(session)))
+    return _may_wait(urgency_of_scores(session, model, due & stored_devices.without_energy(session)))
 
 
 def spared_scores(session: JobSession, context: JobContext, model: Model, able: set[str]) -> set[str]:
-    """Name the bystanders among the `able` devices, if others have measured enough pictures or are about to.
+    """Name the non-users among the `able` devices, if others have measured enough pictures or are about to.
 
     Each rung is compared with the top rung on the same devices. So only devices without a budget, which measure all
     rungs, can stand in there.

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes, versions
+from bitfleet.aggregator.models.backbone import feature_shape
 from bitfleet.aggregator.models.classes import hides_classes
 from bitfleet.aggregator.models.classes.growing import GrowingList
 from bitfleet.aggregator.models.classes.lists import own_names
-from bitfleet.aggregator.models.version_files import feature_shape
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.judging import Freshness, Inputs, Present, assess
 from bitfleet.aggregator.scheduler import ladder
@@ -48,7 +48,7 @@ def fingerprint(session: JobSession, digests: Iterable[str]) -> str:
 
 
 @once_per_reading
-def present_fingerprint(session: JobSession, backbone: str) -> str:
+def _present_fingerprint(session: JobSession, backbone: str) -> str:
     """Return the `fingerprint` of a classifier that would be solved now."""
     return fingerprint(session, stored_sums.usable_digests(session, backbone))
 
@@ -353,7 +353,7 @@ def class_names(session: JobSession) -> Mapping[int, str]:
 def stored_present(session: JobSession, row: Model) -> Present:
     return Present(
         backbone="" if ladder.is_withdrawn(session, row) else row.backbone,
-        sums=present_fingerprint(session, row.backbone) or NO_SUMS,
+        sums=_present_fingerprint(session, row.backbone) or NO_SUMS,
         names=class_names(session),
     )
 

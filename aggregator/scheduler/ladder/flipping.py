@@ -188,13 +188,13 @@ _WHY_NOT: Final = {
 LEFT_OVER: Final = "Its classifier still has flipped copies of some pictures, which the fleet no longer uses."
 
 
-def describe_plan(plan: FlipPlan) -> str:
+def _describe_plan(plan: FlipPlan) -> str:
     """Return a sentence for each question."""
     return " ".join(_sentence(each, in_sums=bool(plan.in_sums)) for each in plan.questions)
 
 
 def describe_job(session: JobSession, context: JobContext) -> str:
-    return describe_plan(plan_of(session, context))
+    return _describe_plan(plan_of(session, context))
 
 
 def _sentence(question: Question, *, in_sums: bool) -> str:
@@ -239,22 +239,22 @@ def lagging(session: JobSession, context: JobContext, model: Model) -> set[str]:
     rows = _of_able(session, model)
     due = {row.device for row in rows if _lacks_copies(row, plan)} - _spared_copies(session, model, plan, rows)
     due |= {row.device for row in _probers(session, model, plan, rows) if not row.has_probe}
-    return due - budgeted.without_energy(session)
+    return due - stored_devices.without_energy(session)
 
 
 def _spared_copies(session: JobSession, model: Model, plan: FlipPlan, rows: Sequence[DeviceSums]) -> set[str]:
-    """Name the bystanders whose copies a rung can do without.
+    """Name the non-users whose copies a rung can do without.
 
     They lose theirs when an upgrade empties their cache, or while a new class is tested. That must not cost a class
     most of its copies, except on a top rung that nobody runs. A lower rung is only kept up if somebody wants it.
     """
-    bystanders = budgeted.non_users(session, model.rung)
-    lacking = [row for row in rows if row.device in bystanders and _lacks_copies(row, plan)]
-    if not lacking or (model.is_top and stored_devices.online_members(session).keys() <= bystanders):
-        return bystanders
+    non_users = budgeted.non_users(session, model.rung)
+    lacking = [row for row in rows if row.device in non_users and _lacks_copies(row, plan)]
+    if not lacking or (model.is_top and stored_devices.online_members(session).keys() <= non_users):
+        return non_users
     total = _pictures(session, rows)
     depleted = {label for label, count in _pictures(session, lacking).items() if 2 * count > total[label]}
-    return bystanders - {row.device for row in lacking if not depleted.isdisjoint(_pictures(session, [row]))}
+    return non_users - {row.device for row in lacking if not depleted.isdisjoint(_pictures(session, [row]))}
 
 
 def _of_able(session: JobSession, model: Model) -> Sequence[DeviceSums]:
@@ -341,7 +341,7 @@ def with_flips(
         return dict(work)
     probers = {row.device for row in _probers(session, base, plan, _of_able(session, base))} if is_turning else set()
     on_budget = budgeted.members(session)
-    bystanders = budgeted.non_users(session, base.rung)
+    non_users = budgeted.non_users(session, base.rung)
     has_time = is_turning or (bool(base.trained) and not ladder.carries_labels(base))
     found = dict(work)
     for row, own in work.items():
@@ -352,7 +352,7 @@ def with_flips(
             fields["plain_source"] = collected_sums.plain_source(session, row.id, base.backbone)
         if row.id not in on_budget:
             fields["most_turned"] = MOST_PICTURES if has_time else WITH_LABELS
-        elif is_turning or (fields.get("may_wait") and row.id not in bystanders):
+        elif is_turning or (fields.get("may_wait") and row.id not in non_users):
             fields |= {"most_turned": MOST_PICTURES, "may_wait": True, "is_setup": False}
         found[row] = replace(own, fields=fields)
     return found
@@ -364,4 +364,4 @@ def file_facts(session: JobSession, context: JobContext, base: Model, flips: byt
     if has_other_flips(flips, plan.in_sums):
         return flip_rules.facts(plan.in_sums, LEFT_OVER)
     has_flips = any(flips) if plan.in_sums else plan.allowed and base.trained
-    return flip_rules.facts(plan.in_sums, describe_plan(plan)) if has_flips else {}
+    return flip_rules.facts(plan.in_sums, _describe_plan(plan)) if has_flips else {}

@@ -21,75 +21,6 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, Model, RoundCode
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
 
-# --- fine-tuned backbones outlast their withdrawn model by a day: pictures are often deleted and copied in again ---
-# No device is offered one meanwhile. If the pictures return, `aggregator.rounds.rollback` makes each a candidate of
-# its rung. Otherwise `aggregator.health.maintenance.retention` removes them.
-
-KEPT_S: Final = 86_400.0
-"""Long enough to copy or sort pictures overnight. `docs/concepts/privacy.md` promises that it is no longer."""
-
-
-def withdrawals(session: JobSession) -> list[Withdrawal]:
-    """List the withdrawals whose fine-tuning has neither returned nor been erased, oldest first."""
-    return WITHDRAWALS.get(session) or []
-
-
-def keep_backbones(session: JobSession, version: int, now: float) -> None:
-    """Note the backbones that devices run or are about to get, before `version` replaces all rungs."""
-    approved = {row.rung: row for row in versions.candidates(session) if row.is_approved}
-    tuned = [row for row in (versions.released(session) | approved).values() if row.trained_in]
-    tuned.sort(key=lambda row: not row.is_top)
-    known = classes.known(session)
-    withdrawal = Withdrawal(
-        version=version,
-        until=now + KEPT_S,
-        labels=len(known.names) if known else 0,
-        kept=tuple(row.version for row in tuned),
-    )
-    earlier = [other for other in withdrawals(session) if other.version != version]  # a crash may repeat this
-    _store_withdrawals(session, [*earlier, withdrawal])
-
-
-def kept_backbones(session: JobSession) -> list[Model]:
-    """List the versions whose backbones can still return."""
-    rows = (session.get(Model, version) for withdrawal in withdrawals(session) for version in withdrawal.kept)
-    return [row for row in rows if row is not None and not ladder.is_withdrawn(session, row)]
-
-
-def is_erased(session: JobSession, row: Model) -> bool:
-    """Whether a version was fine-tuned before its model was withdrawn, and can never be used again."""
-    return ladder.is_withdrawn(session, row) and row.version < backbone.origin(session).version
-
-
-def with_returned_pictures(session: JobSession, now: float) -> Withdrawal | None:
-    """Return the newest withdrawal whose classes are back. A fleet that begins again with others has none."""
-    for withdrawal in reversed(withdrawals(session)):
-        learned = collected_sums.recorded_inputs(versions.current(session)).names or {}
-        returned = [label for label in learned if label < withdrawal.labels]
-        if now < withdrawal.until and len(returned) >= LEAST_CLASSES:
-            return withdrawal
-    return None
-
-
-def drop_first_kept(session: JobSession, withdrawal: Withdrawal) -> None:
-    """Stop keeping a withdrawal's first version. It ends with its last one."""
-    if rest := withdrawal.kept[1:]:
-        shorter = replace(withdrawal, kept=rest)
-        _store_withdrawals(session, [shorter if other == withdrawal else other for other in withdrawals(session)])
-    else:
-        end_withdrawal(session, withdrawal)
-
-
-def end_withdrawal(session: JobSession, withdrawal: Withdrawal) -> None:
-    _store_withdrawals(session, [other for other in withdrawals(session) if other != withdrawal])
-
-
-def _store_withdrawals(session: JobSession, remaining: Sequence[Withdrawal]) -> None:
-    if remaining:
-        WITHDRAWALS.put(session, list(remaining))
-    else:
-        WITHDRAWALS.delete(session)
-
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
@@ -137,7 +68,7 @@ def _solve_again(session: JobSession, fleet: FleetContext, jobs: Collection[str]
 def _leave_out(session: JobSession, device: str) -> None:
     """Delete a device's scores, and stop counting its pictures as missing."""
     scores.forget_references(session, device)
-    for row in (*versions.released(session).values(), *versions.candidates(session)):
+    for row in versions.released_and_candidates(session):
         scores.remove_devices(session, row, [device])
         if device in row.missing:
             row.missing = {name: each for name, each in row.missing.items() if name != device}
@@ -272,3 +203,73 @@ def _withdraw_like_leaves(context: JobContext) -> None:
     if numbers:
         with context.store.transaction() as session:
             withdraw(session, context.fleet, numbers)
+
+
+# --- fine-tuned backbones outlast their withdrawn model by a day: pictures are often deleted and copied in again ---
+# No device is offered one meanwhile. If the pictures return, `aggregator.rounds.rollback` makes each a candidate of
+# its rung. Otherwise `aggregator.health.maintenance.retention` removes them.
+
+KEPT_S: Final = 86_400.0
+"""Long enough to copy or sort pictures overnight. `docs/concepts/privacy.md` promises that it is no longer."""
+
+
+def withdrawals(session: JobSession) -> list[Withdrawal]:
+    """List the withdrawals whose fine-tuning has neither returned nor been erased, oldest first."""
+    return WITHDRAWALS.get(session) or []
+
+
+def keep_backbones(session: JobSession, version: int, now: float) -> None:
+    """Note the backbones that devices run or are about to get, before `version` replaces all rungs."""
+    approved = {row.rung: row for row in versions.candidates(session) if row.is_approved}
+    tuned = [row for row in (versions.released(session) | approved).values() if row.trained_in]
+    tuned.sort(key=lambda row: not row.is_top)
+    known = classes.known(session)
+    withdrawal = Withdrawal(
+        version=version,
+        until=now + KEPT_S,
+        labels=len(known.names) if known else 0,
+        kept=tuple(row.version for row in tuned),
+    )
+    earlier = [other for other in withdrawals(session) if other.version != version]  # a crash may repeat this
+    _store_withdrawals(session, [*earlier, withdrawal])
+
+
+def kept_backbones(session: JobSession) -> list[Model]:
+    """List the versions whose backbones can still return."""
+    rows = (session.get(Model, version) for withdrawal in withdrawals(session) for version in withdrawal.kept)
+    return [row for row in rows if row is not None and not ladder.is_withdrawn(session, row)]
+
+
+def is_erased(session: JobSession, row: Model) -> bool:
+    """Whether a version was fine-tuned before its model was withdrawn, and can never be used again."""
+    return ladder.is_withdrawn(session, row) and row.version < backbone.origin(session).version
+
+
+def with_returned_pictures(session: JobSession, now: float) -> Withdrawal | None:
+    """Return the newest withdrawal whose classes are back. A fleet that begins again with others has none."""
+    for withdrawal in reversed(withdrawals(session)):
+        learned = collected_sums.recorded_inputs(versions.current(session)).names or {}
+        returned = [label for label in learned if label < withdrawal.labels]
+        if now < withdrawal.until and len(returned) >= LEAST_CLASSES:
+            return withdrawal
+    return None
+
+
+def drop_first_kept(session: JobSession, withdrawal: Withdrawal) -> None:
+    """Stop keeping a withdrawal's first version. It ends with its last one."""
+    if rest := withdrawal.kept[1:]:
+        shorter = replace(withdrawal, kept=rest)
+        _store_withdrawals(session, [shorter if other == withdrawal else other for other in withdrawals(session)])
+    else:
+        end_withdrawal(session, withdrawal)
+
+
+def end_withdrawal(session: JobSession, withdrawal: Withdrawal) -> None:
+    _store_withdrawals(session, [other for other in withdrawals(session) if other != withdrawal])
+
+
+def _store_withdrawals(session: JobSession, remaining: Sequence[Withdrawal]) -> None:
+    if remaining:
+        WITHDRAWALS.put(session, list(remaining))
+    else:
+        WITHDRAWALS.delete(session)

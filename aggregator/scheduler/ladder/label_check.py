@@ -14,7 +14,7 @@ import numpy as np
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes, versions
-from bitfleet.aggregator.models.version_files import feature_shape
+from bitfleet.aggregator.models.backbone import feature_shape
 from bitfleet.aggregator.planner.judging import MissingData, Pictures, has_other_flips
 from bitfleet.aggregator.planner.records import Acceptances, Objection
 from bitfleet.aggregator.planner.waits import LEAF

@@ -113,7 +113,7 @@ EVALUATION_S: Final = 60.0
 
 def waiting_for_energy(view: FleetView, model: Model) -> set[str]:
     """Name the devices that have yet to measure a version, and do so when they have the energy."""
-    unscored = budgeted.without_energy(view.session) - _have_measured(view.session, model)
+    unscored = stored_devices.without_energy(view.session) - _have_measured(view.session, model)
     if not (unscored and model.held_out):
         return set()
     expected = expected_to_score(view.session, view.context, model)

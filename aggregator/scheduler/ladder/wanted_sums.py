@@ -50,7 +50,7 @@ def outdated_devices(session: JobSession, model: Model) -> set[str]:
 
 def waiting_for_energy(session: JobSession, model: Model) -> set[str]:
     """Name the devices whose sums a version needs, and gets when they have the energy."""
-    if not budgeted.without_energy(session):
+    if not stored_devices.without_energy(session):
         return set()
     return budgeted.waiting_to_sum(session, model, _needed(session, model))
 

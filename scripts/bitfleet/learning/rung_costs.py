@@ -159,7 +159,7 @@ def _at_top(context: JobContext, begin: OnStep) -> str:
     while quantizing.is_running(context):
         time.sleep(0.05)
         quantizing.collect(context)
-    if quantizing.has_failed(context, str(TOP)):
+    if quantizing.failure(context, str(TOP)):
         raise Error(quantizing.progress(context, str(TOP)))
     with context.store.reading() as session:
         return backbone.integers_of(session, origin)

@@ -142,7 +142,7 @@ def checked_option(name: str, value: object) -> Any:
 def completed_options(tier: Tier, preset: str | None, given: Mapping[str, Any]) -> dict[str, Any]:
     """Add the fields of a `Setup` that follow from the preset and from the data."""
     ways = _preset(preset)
-    _require_used_codecs(ways.pretrained_job if tier is Tier.DEFAULT else ways.ways, given)
+    _require_used_codecs(ways.pretrained_job if tier is Tier.DEFAULT else ways.training_options, given)
     values = dict(given) | _of_own_clients(given)
     if tier is Tier.DEFAULT:
         return _pretrained(preset, values)
@@ -161,7 +161,7 @@ def completed_options(tier: Tier, preset: str | None, given: Mapping[str, Any]) 
     elif size:
         raise SimulationError(f"size {size}: expected none with network, which has its own input size")
     if preset:
-        return ways.ways | ({"precision": join(ways.precisions)} if ways.learns_steps else {}) | values
+        return ways.training_options | ({"precision": join(ways.precisions)} if ways.learns_steps else {}) | values
     return values
 
 

@@ -113,7 +113,7 @@ def _member(draw: random.Random, name: str, ways: tuple[TrainingOption, ...]) ->
         25.0 if draw.random() < 0.4 else None,
     )
     samples = round(draw.lognormvariate(5.5, 0.6))
-    return Member(name, PRECISIONS, daily, limits, costs, latency_ms, samples, ways=ways)
+    return Member(name, PRECISIONS, daily, limits, costs, latency_ms, samples, training_options=ways)
 
 
 def _allowed(common: Common, member: Member) -> list[Option]:

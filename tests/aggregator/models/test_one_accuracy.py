@@ -19,9 +19,9 @@ from bitfleet.aggregator.dashboard import overview
 from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
+from bitfleet.aggregator.server.hold_out import load_hold_out
 from bitfleet.aggregator.server.home_assistant import state_of
 from bitfleet.aggregator.server.metrics import Metrics
-from bitfleet.aggregator.server.service import load_hold_out
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.learning import birth_of
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Telemetry

@@ -208,7 +208,7 @@ ABSENT = MissingData(classes=("cat",), holders=("a",))
     ],
 )
 def test_flips_and_the_work_after_them_wait_only_for_a_rung_that_is_on_its_way(lower, action):
-    top = with_released(lacks_turns=True, can_measure=True).top
+    top = with_released(lacks_flips=True, can_measure=True).top
     assert next_action(replace(FLEET, rungs=[lower, top])).action == action
 
 

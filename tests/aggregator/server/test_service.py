@@ -28,7 +28,8 @@ from bitfleet.aggregator import ports
 from bitfleet.aggregator.config import Config, ConfigError, load
 from bitfleet.aggregator.models.initial_model import JobMismatch
 from bitfleet.aggregator.server import job_loop
-from bitfleet.aggregator.server.service import Service, _free_ports, load_hold_out, next_boot, open_service
+from bitfleet.aggregator.server.hold_out import load_hold_out
+from bitfleet.aggregator.server.service import Service, _free_ports, open_service
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.state_dir import StateDirError, admin_token, locked
@@ -352,7 +353,7 @@ def test_a_folder_of_another_job_is_reported(tmp_path: Path) -> None:
 
 def test_the_boot_counter_rises_with_every_start(tmp_path: Path) -> None:
     store = Store(tmp_path / "db")
-    assert [next_boot(store) for _ in range(3)] == [1, 2, 3]
+    assert [store.count_start() for _ in range(3)] == [1, 2, 3]
     store.close()
 
 

@@ -26,7 +26,6 @@ from support.servers.programs import needs
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
-from bitfleet.aggregator.server.service import next_boot
 from bitfleet.aggregator.storage.database import DatabaseTaken, StoreError
 from bitfleet.aggregator.storage.postgres import ONE_WRITER, Postgres
 from bitfleet.aggregator.storage.store import Store
@@ -194,7 +193,7 @@ def test_an_aggregator_ends_once_another_has_written(open_fleet: Opener, server:
     After a restart it reads the database again.
     """
     fleet = open_fleet(database=where)
-    next_boot(fleet.context.store)
+    fleet.context.store.count_start()
     topics, key = fleet.shared.topics, SigningKey(bytes(32))
     inbox = Queue[Any]()
     url, clock = BrokerUrl("127.0.0.1", 1), fleet.clock.wall
@@ -202,7 +201,7 @@ def test_an_aggregator_ends_once_another_has_written(open_fleet: Opener, server:
     coordinator = Coordinator(fleet.shared, link, CommandQueue(inbox))
     disconnect_all(server)
     other = Store(where)
-    next_boot(other)
+    other.count_start()
     other.close()
     giving_up = Timer(WAIT_S, coordinator.stop)
     giving_up.start()

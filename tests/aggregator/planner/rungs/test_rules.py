@@ -45,8 +45,8 @@ def rated_at(percents: Iterable[int]) -> Common:
 
 def told(device: Member, decision: Decision) -> Previous:
     option = decision.option
-    way = option.way
-    return Previous(str(option.precision), way.recipe, way.epochs, device.limits, device.inferences_per_day)
+    training = option.training
+    return Previous(str(option.precision), training.recipe, training.epochs, device.limits, device.inferences_per_day)
 
 
 def names(decisions: Sequence[Decision]) -> list[str]:
@@ -285,7 +285,7 @@ WAYS = (
 
 
 def test_the_engine_is_predicted_to_train_with_less_energy() -> None:
-    common, in_torch = replace(COMMON, rounds_per_day=10.0), member(None, samples=100, ways=WAYS[:1])
+    common, in_torch = replace(COMMON, rounds_per_day=10.0), member(None, samples=100, training_options=WAYS[:1])
     engine_j, torch_j = (
         one(Program(), each, common).option.day.training.joules
         for each in (replace(in_torch, has_engine=True), in_torch)
@@ -298,10 +298,10 @@ def test_bits_and_epochs_are_chosen_with_the_precision() -> None:
     common = replace(COMMON, rounds_per_day=10.0, uplink_mj=lambda count: 10.0 * count)
     training_j = 10 * common.predicted_training_mj("") * 100 / 1000
     left_j = COSTS["W4A8"] * DAILY / 1000 + 10 * 10 * 130 / 1000 + 1.001 * training_j
-    decision = one(Program(), member(left_j, samples=100, ways=WAYS), common)
-    assert (names([decision]), decision.option.way) == (["W4A8"], WAYS[1])
-    roomy = one(Program(), member(None, samples=100, ways=WAYS), common)
-    assert roomy.option.way == max(WAYS, key=lambda way: way.quality)
+    decision = one(Program(), member(left_j, samples=100, training_options=WAYS), common)
+    assert (names([decision]), decision.option.training) == (["W4A8"], WAYS[1])
+    roomy = one(Program(), member(None, samples=100, training_options=WAYS), common)
+    assert roomy.option.training == max(WAYS, key=lambda training: training.quality)
 
 
 @st.composite
@@ -309,7 +309,8 @@ def fleets(draw: st.DrawFn) -> tuple[Common, list[Member]]:
     budgets = st.none() | st.floats(50, 1000)
     ways = st.sampled_from([WAYS[:1], WAYS[:2]])
     devices = [
-        member(draw(budgets), f"pi-{index}", samples=draw(st.integers(0, 300)), ways=draw(ways)) for index in range(3)
+        member(draw(budgets), f"pi-{index}", samples=draw(st.integers(0, 300)), training_options=draw(ways))
+        for index in range(3)
     ]
     limits = {
         "j_per_day": draw(st.none() | st.floats(100, 2000)),
@@ -333,7 +334,7 @@ def test_the_result_matches_exhaustive_search(fleet: tuple[Common, list[Member]]
         together
         for together in product(*options)
         if sum(option.j_per_day for option in together) <= (common.j_per_day or 1e300) * (1 - 3e-6)
-        and sum(option.way.payload_bytes for option in together) <= (common.uplink_bytes or 1e300) * (1 - 3e-6)
+        and sum(option.training.payload_bytes for option in together) <= (common.uplink_bytes or 1e300) * (1 - 3e-6)
     ]
     gained = sum(round(decision.option.gain / UNIT) for decision in decisions)
     if kept:
