@@ -72,7 +72,7 @@ def move_if_asked(context: JobContext) -> None:
 
 
 def _take_stored_levels(context: JobContext, *stored: str) -> None:
-    """The devices' pictures decide on the levels (`new_levels`), so the settings need not name them."""
+    """The devices' pictures decide on the levels (`follow_levels`), so the settings need not name them."""
     for spec in stored:
         if _differ_only_in_levels(spec, context.job.architecture):
             context.job = replace(context.job, architecture=spec)

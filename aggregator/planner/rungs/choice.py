@@ -2,7 +2,7 @@
 
 `choose_rungs` lists each device's `options` with their days, lets a policy pick one, and records the basis for that.
 `BestThatFits` considers each device separately. `Program` maximizes the fleet's expected accuracy within all limits, as
-a mixed-integer program. If no option satisfies a device's limits, the device gets the closest match (`over_budget`) and
+a mixed-integer program. If no option satisfies a device's limits, the device gets the closest match (`ranking`) and
 an explanation, and the other devices share the rest of the fleet's budget.
 """
 

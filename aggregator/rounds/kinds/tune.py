@@ -4,7 +4,7 @@ The classifier stays fixed, which lets devices with different classes train toge
 pictures that training holds back. A training takes several rounds, with a rate that falls along a cosine, and each
 makes a candidate. After the last one, the classifier is solved again and the result measured.
 
-With `mqat`, the top rung's training also serves lower rungs, which get its layers afterwards (`shared_layers`).
+With `mqat`, the top rung's training also serves lower rungs, which get its layers afterwards (`candidates`).
 """
 
 from collections.abc import Sequence
@@ -49,7 +49,7 @@ from bitfleet.protocol.wire.tasks import BACKGROUND, ENDS_EARLY
 
 
 class Tune(WeightKind):
-    """A round makes way for other work while its devices go on training (`paused_training`)."""
+    """A round makes way for other work while its devices go on training (`fine_tuning`)."""
 
     name = RoundCode.TUNE
     sent = "fine-tuned layers of {rung}"

@@ -176,7 +176,7 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
 
 
 def _keep_accepted(learned: DeviceSums, new: DeviceSums) -> None:
-    """Keep the sums that were learned until the new ones have passed their check (`accepted_sums`)."""
+    """Keep the sums that were learned until the new ones have passed their check (`label_check`)."""
     new.accepted_digest = learned.digest
     new.accepted_plain_digest = learned.plain_digest
     new.accepted_turns = learned.turns if learned.turned else ""

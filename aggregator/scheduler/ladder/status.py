@@ -164,7 +164,7 @@ def _beats_guessing(rating: Rating, pictures: Pictures) -> bool:
     return rating.accuracy > guessed + sqrt(guessed * (1 - guessed) / rating.pictures)
 
 
-# --- whether it is current and finished, given the devices' pictures (`planner.versions.freshness`) ---
+# --- whether it is current and finished, given the devices' pictures (`planner.judging`) ---
 
 
 def assess_version(session: JobSession, row: Model, context: JobContext | None = None) -> Freshness:

@@ -240,7 +240,7 @@ class LeafLadder:
         last_resort: the rungs whose `trainers` should only train if no others can.
         supporting_centres: the rungs whose `trainers` all support `+centres`.
         constrained: the rungs whose `trainers` include one with a budget or a metered link.
-        round_j, committed_j: with `fleet_j_per_day`, a round's cost by rung, and `training_budget.committed_j`.
+        round_j, committed_j: with `fleet_j_per_day`, a round's cost by rung, and `balance.committed_j`.
     """
 
     backbones: dict[str, LeafBackbone] = field(default_factory=dict)
