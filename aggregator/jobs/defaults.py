@@ -8,7 +8,7 @@ from itertools import combinations
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from bitfleet.aggregator.jobs.pretrained.default_ladders import default_rungs, extend_stored
+from bitfleet.aggregator.jobs.pretrained.layout import default_rungs, extend_stored
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.protocol.model.architecture import Architecture

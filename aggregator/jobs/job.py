@@ -11,8 +11,7 @@ from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.jobs.pretrained.layout import has_layout
 from bitfleet.aggregator.jobs.strategies import FromScratch, Masked, Pretrained, Private, Strategy
 from bitfleet.aggregator.merge import MAX_UPDATES, optimizers
-from bitfleet.aggregator.merge.outliers import OFF, Strikes
-from bitfleet.aggregator.merge.rules import MEAN, Merging
+from bitfleet.aggregator.merge.rules import MEAN, NO_STRIKES, Merging, Strikes
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.bits.rates import BY_STEPS, FIXED, policy
 from bitfleet.aggregator.planner.inputs import TOP
@@ -111,7 +110,7 @@ class Job:
     export_every: Annotated[int, Field(ge=1, le=1000, description="1 (each version) to 1000")] = 1
     """Devices that train only the classifier can take part only in rounds that start from an exported version."""
     merge: str = MEAN
-    quarantine: str = OFF
+    quarantine: str = NO_STRIKES
     quarantine_rest_s: Annotated[float, Field(ge=0, le=1e9, description="0 to 1e9 seconds")] = 0.0
     learning_rate_schedule: Annotated[Literal["decay", "settle"], Field(description="decay or settle")] = DECAY
     calibrate_every: Annotated[int, Field(ge=0, le=1000, description="0 (never) to 1000")] = 0

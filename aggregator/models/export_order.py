@@ -8,7 +8,7 @@ from typing import Self
 
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.jobs.pretrained.default_ladders import before_extension
+from bitfleet.aggregator.jobs.pretrained.layout import before_extension
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.export.graph import is_signed_recode
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES

@@ -20,7 +20,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import DEVICES
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.outliers import find_outliers
+from bitfleet.aggregator.merge.rules import find_outliers
 from bitfleet.aggregator.models import classes, forgotten, ratings, versions
 from bitfleet.aggregator.planner.accuracy import Drop, Rating
 from bitfleet.aggregator.scheduler.tasks import terms_of

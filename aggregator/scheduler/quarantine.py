@@ -10,7 +10,7 @@ from typing import Final
 from sqlalchemy import or_, select
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.merge.outliers import Strikes
+from bitfleet.aggregator.merge.rules import Strikes
 from bitfleet.aggregator.problems import Cause
 from bitfleet.aggregator.scheduler.tasks import cancel
 from bitfleet.aggregator.storage import audit

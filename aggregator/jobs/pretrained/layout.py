@@ -1,4 +1,4 @@
-"""Give a pretrained network its layout, so that its features suit a solved classifier.
+"""Give a pretrained network its layout, so that its features suit a solved classifier, and its default ladder.
 
 The new layer projects a late stage onto its principal axes. They come from synthetic pictures, so they are the same
 whatever the fleet learns.
@@ -7,6 +7,8 @@ Shapes: S samples, C channels, A axes.
 """
 
 import re
+from collections.abc import Sequence
+from math import ceil
 from typing import Final
 
 import numpy as np
@@ -14,12 +16,15 @@ import numpy as np
 from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.export.blas import one_thread
 from bitfleet.export.calibration import synthetic
+from bitfleet.export.read_back import EIGHT_BITS
 from bitfleet.export.reference import FloatNetwork
 from bitfleet.export.weights import Weights
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
 from bitfleet.protocol.model.feature_layers import cell_weights, roots_of
 from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.networks import pretrained_of
+from bitfleet.protocol.networks.pretrained import PretrainedNetwork
 from bitfleet.protocol.networks.spec import LAYOUT
 
 PICTURES: Final = 16
@@ -91,3 +96,60 @@ def _projection(network: Architecture, tensors: Tensors) -> Tensors:
         _WEIGHT: weight_AC[:, :, None, None].astype(np.float32),
         _BIAS: (largest_root / 2 - weight_AC @ cells_SC.mean(axis=0)).astype(np.float32),
     }
+
+
+# --- the rungs of a job that does not set `precisions`, and what a later release has added to them ---
+
+PIXEL_STEP: Final = 8
+
+Ladder = Sequence[tuple[str, int]]
+"""Precisions with their input widths, the most accurate first."""
+
+
+def default_rungs(network: Architecture | None) -> list[str]:
+    """Return the default rungs, scaled to the network's input size."""
+    if network is None or not has_layout(network) or (known := pretrained_of(network.spec)) is None:
+        return ["W8A8", "W4A8"]
+    return _scaled(known.ladder, known, network)
+
+
+def rungs_below(ladder: Ladder, precision: str, width: int) -> list[str]:
+    """Return the rungs of a job that starts from a lower rung's file, whose network is `width` pixels wide."""
+    own = precision, width
+    later = ladder[ladder.index(own) + 1 :] if own in ladder else ()
+    below = [(name, pixels) for name, pixels in later if pixels <= width]
+    return _rung_names([(str(EIGHT_BITS), width), own, *below], width)
+
+
+def extend_stored(rungs: Sequence[str], network: Architecture) -> list[str]:
+    """Return today's default rungs in place of an earlier release's. Other rungs are returned as they are."""
+    return next((today for earlier, today in _ladder_changes(network) if earlier == list(rungs)), list(rungs))
+
+
+def before_extension(rungs: Sequence[str], network: Architecture) -> list[str]:
+    """Undo `extend_stored`."""
+    return next((earlier for earlier, today in _ladder_changes(network) if today == list(rungs)), list(rungs))
+
+
+def _ladder_changes(network: Architecture) -> list[tuple[list[str], list[str]]]:
+    """Pair the earlier default rungs with today's, for each start that a job with this network can have."""
+    known = pretrained_of(network.spec)
+    if known is None or not known.earlier_ladder:
+        return []
+    width = network.input_shape[-1]
+    changes = [(_scaled(known.earlier_ladder, known, network), _scaled(known.ladder, known, network))]
+    for precision, pixels in known.earlier_ladder[1:]:
+        if pixels == width:
+            earlier = rungs_below(known.earlier_ladder, precision, width)
+            changes.append((earlier, rungs_below(known.ladder, precision, width)))
+    return changes
+
+
+def _scaled(ladder: Ladder, known: PretrainedNetwork, network: Architecture) -> list[str]:
+    width = network.input_shape[-1]
+    step = network.layers[0].kernel if network.is_frozen else PIXEL_STEP  # a transformer takes whole patches
+    return _rung_names([(name, step * ceil(usual * width / (known.pixels * step))) for name, usual in ladder], width)
+
+
+def _rung_names(ladder: Ladder, width: int) -> list[str]:
+    return list(dict.fromkeys(f"{name}@{pixels}" if pixels < width else name for name, pixels in ladder))

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Self
 
 from bitfleet.aggregator.errors import StartError
-from bitfleet.aggregator.jobs.pretrained.default_ladders import rungs_below
+from bitfleet.aggregator.jobs.pretrained.layout import rungs_below
 from bitfleet.export.card_facts import PRETRAINED, PRETRAINED_LICENCE
 from bitfleet.export.describe import read_class_names
 from bitfleet.export.errors import ExportError

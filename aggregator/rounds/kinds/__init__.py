@@ -11,9 +11,8 @@ from bitfleet.aggregator.rounds.kinds.base import MainKind, RoundKind
 from bitfleet.aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
 from bitfleet.aggregator.rounds.kinds.score import SCORE
 from bitfleet.aggregator.rounds.kinds.solve import SOLVE
-from bitfleet.aggregator.rounds.kinds.train import CALIBRATE, TRAIN
+from bitfleet.aggregator.rounds.kinds.train import CALIBRATE, TRAIN, VOTE
 from bitfleet.aggregator.rounds.kinds.tune import TUNE
-from bitfleet.aggregator.rounds.kinds.vote import VOTE
 from bitfleet.aggregator.scheduler.view import Step
 from bitfleet.aggregator.storage.tables import Round, RoundCode
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms

@@ -8,16 +8,19 @@ still training are not asked again, so no device waits for another.
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 from sqlalchemy import ColumnElement, false, select
 
 from bitfleet.aggregator import background
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs import privacy
 from bitfleet.aggregator.jobs.job import SETTLE, Job, usable_recipe
+from bitfleet.aggregator.jobs.privacy import Noise
 from bitfleet.aggregator.merge import MergeError, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.robust import Entry
 from bitfleet.aggregator.merge.rules import Merging
 from bitfleet.aggregator.models import base_models, exports, versions
 from bitfleet.aggregator.planner import capabilities
@@ -26,11 +29,11 @@ from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.rounds import adaptive_rates, gate
+from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.rounds.kinds import weights
-from bitfleet.aggregator.rounds.kinds.base import Collect, MainKind, Sum, Tally
+from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, MainKind, Sum, Tally
 from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
-from bitfleet.aggregator.rounds.merging import announced_steps
+from bitfleet.aggregator.rounds.merging import VoteCounts, announced_steps, with_derived_profiles
 from bitfleet.aggregator.rounds.moves import ACCEPTING, releasing
 from bitfleet.aggregator.scheduler import decisions, tasks
 from bitfleet.aggregator.scheduler.tasks import (
@@ -43,7 +46,7 @@ from bitfleet.aggregator.scheduler.tasks import (
     terms_of,
     trains_everything,
 )
-from bitfleet.aggregator.scheduler.view import Due, FleetView, Rejection, Step
+from bitfleet.aggregator.scheduler.view import Due, FleetView, Part, Rejection, Step
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
     CALIBRATION,
@@ -57,9 +60,13 @@ from bitfleet.aggregator.storage.tables import (
     Update,
 )
 from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms
+from bitfleet.protocol.codec.payload import fp32_bytes
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.method import STORED, Method
 from bitfleet.protocol.model.precision import Precision, join, parse_several
+from bitfleet.protocol.privacy import masked_payloads, votes
+from bitfleet.protocol.privacy.masks import Lanes, MaskedSum, lane_bits
+from bitfleet.protocol.wire.messages import Manifest, Offer
 
 
 class Train(WeightKind, MainKind):
@@ -99,9 +106,7 @@ class Train(WeightKind, MainKind):
         if job.rates != FIXED:
             whole = [device for device in step.devices if capabilities.trains_everything(job, device)]
             names = max((_profiles_of(job, number, device, step.model) for device in whole), key=len, default="")
-            current.coding = adaptive_rates.decide(
-                context, number, context.models.read(step.model.digest), whole, names
-            )
+            current.coding = weights.decide_rates(context, number, context.models.read(step.model.digest), whole, names)
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
         job = context.job
@@ -332,3 +337,76 @@ class Calibrate(Train):
 
 
 CALIBRATE: Final = Calibrate()
+
+
+# --- rounds of a private job, in which devices send one noisy bit for each weight (`protocol.privacy.votes`) ---
+
+
+class Votes(Sum):
+    """How many devices voted 1 for each weight."""
+
+    def __init__(self, context: JobContext, current: Round) -> None:
+        super().__init__(context, current)
+        self.votes = VoteCounts(context.job, _noise(current))
+
+    def add(self, update: Part) -> None:
+        self.votes.add(Entry(update.task, update.digest, update.samples), self.read)
+
+    def lanes_in(self, device: str, payload: bytes) -> memoryview:  # noqa: ARG002
+        return masked_payloads.read_masked_votes(payload, self.current.masks["lane_bits"])[1]
+
+    def add_unmasked(self, total: MaskedSum, count: int) -> None:
+        self.votes.counts.add_counts(total.counts(), count)
+
+
+class Vote(Train):
+    """Each round spends a part of the job's privacy budget."""
+
+    name = RoundCode.VOTE
+
+    def settings(self, job: Job) -> frozenset[str]:
+        return super().settings(job) - {"norm_limit"}
+
+    def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
+        with context.store.reading() as session:
+            noise = privacy.require_budget(session, context.job, current.number)
+        current.votes = asdict(noise) if noise else {}
+
+    def _fields(self, current: Round) -> dict[str, Any]:
+        return {"clip": _noise(current).clip, "vote_step": _noise(current).step}
+
+    def lanes(self, session: JobSession, job: Job, count: int) -> Lanes | None:  # noqa: ARG002
+        return Lanes(privacy.values_of(job), lane_bits(count)) if job.helpers else None
+
+    def why_unable(self, job: Job, device: Device) -> str:
+        if votes.CAPABILITY not in device.info.codecs:
+            return "its agent cannot vote, which the job's `private` needs"
+        return super().why_unable(job, device)
+
+    def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
+        header = weights.checked_header(offer, data)
+        if offer.helpers:
+            masked_payloads.read_masked_votes(data, offer.lane_bits)
+        else:
+            votes.read(data)
+        return Checked(fp32_bytes(header))
+
+    def new_sum(self, context: JobContext, current: Round) -> Votes:
+        return Votes(context, current)
+
+    def finish(self, context: JobContext, current: Round, collect: Collect) -> None:
+        collect(total := self.new_sum(context, current))
+        base = weights.base_of(context, current)
+        model, memory = weights.stepped(context, current, base, total.votes.applied_to(base))
+        if not context.job.trains_classifier_alone:
+            model = with_derived_profiles(model, context.job.precisions)
+        weights.propose(context, total, model, memory)
+
+
+VOTE: Final = Vote()
+
+
+def _noise(current: Round) -> Noise:
+    noise = Noise.stored(current.votes)
+    assert noise is not None, "`prepare` stores it"
+    return noise

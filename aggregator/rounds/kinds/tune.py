@@ -25,7 +25,7 @@ from bitfleet.aggregator.planner.bits.policy import BudgetError
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.runs import Outset, Schedule
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.rounds import adaptive_rates, committing
+from bitfleet.aggregator.rounds import committing
 from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Collect, Tally
 from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum
@@ -243,7 +243,7 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
     if job.rates != FIXED:
         start = context.models.read(terms.start)
         names = _precisions(terms)
-        return adaptive_rates.decide(context, current.number, start, step.devices, names, among_others=True)
+        return weights.decide_rates(context, current.number, start, step.devices, names, among_others=True)
     with context.store.reading() as session:
         costs = trainers.read_costs(session, context, step.devices, step.rung)
         steps = trainers.steps_by_device(session, context, costs, step.devices, terms.most_steps)

@@ -16,7 +16,7 @@ from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models.weight_patches import Source
 from bitfleet.aggregator.planner.accuracy import Basis
 from bitfleet.aggregator.planner.bits.choice import CHANNEL
-from bitfleet.aggregator.rounds.adaptive_rates import air_mj
+from bitfleet.aggregator.rounds.kinds.weights import air_mj
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage import tables

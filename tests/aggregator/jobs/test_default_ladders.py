@@ -9,7 +9,7 @@ from support.fleets.fleet import Fleet
 from bitfleet.aggregator import config
 from bitfleet.aggregator.jobs import defaults
 from bitfleet.aggregator.jobs.job import SOLVED, Job
-from bitfleet.aggregator.jobs.pretrained.default_ladders import default_rungs, rungs_below
+from bitfleet.aggregator.jobs.pretrained.layout import default_rungs, rungs_below
 from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.protocol.networks import DEFAULT_NETWORK
 

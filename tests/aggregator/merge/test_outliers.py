@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bitfleet.aggregator.merge.outliers import FAR, LEAST, Strikes, find_outliers
+from bitfleet.aggregator.merge.rules import FAR, LEAST_COMPARED, Strikes, find_outliers
 
 
 def alike(values: list[float]) -> dict[str, float]:
@@ -25,8 +25,8 @@ def test_three_attackers_of_ten_are_all_flagged() -> None:
 
 
 def test_nobody_is_flagged_among_few_devices() -> None:
-    assert alike([1.0] * (LEAST - 2) + [1000.0]) == {}
-    assert alike([1.0] * (LEAST - 1) + [1000.0]).keys() == {str(LEAST - 1)}
+    assert alike([1.0] * (LEAST_COMPARED - 2) + [1000.0]) == {}
+    assert alike([1.0] * (LEAST_COMPARED - 1) + [1000.0]).keys() == {str(LEAST_COMPARED - 1)}
 
 
 def test_nobody_is_flagged_if_all_are_nearly_equal_or_zero() -> None:

@@ -7,7 +7,7 @@ from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
 
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner.bits.policy import from_plain
-from bitfleet.aggregator.rounds import adaptive_rates
+from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.storage.tables import Pause, Round
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.errors import Unsupported
@@ -62,7 +62,7 @@ def test_fedaq_keeps_its_budget_over_all_rounds(open_fleet: Opener):
             device.deliver_update()
         fleet.run()
     with fleet.context.store.reading() as session:
-        spent = [sum(adaptive_rates.air_mj(session, fleet.job, number)) / 1e3 for number in range(1, ROUNDS + 1)]
+        spent = [sum(weights.air_mj(session, fleet.job, number)) / 1e3 for number in range(1, ROUNDS + 1)]
     assert 0 < sum(spent) <= JOULES * ROUNDS
     widths = [Recipe.parse(next(iter(row.coding["up"].values()))).rate for row in fleet.rows(Round)]
     assert all(1 <= width <= 8 for width in widths)
