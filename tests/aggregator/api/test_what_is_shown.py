@@ -188,18 +188,19 @@ def test_a_budget_in_watt_hours_is_explained_in_watt_hours(http: httpx.Client, l
 
 
 def test_a_run_is_paused_while_rounds_are_and_its_rounds_name_its_rung(open_fleet: Opener) -> None:
-    rungs = tuple(map(parse_rung, ("W8A8", "W4A4@16")))
-    ladder = Ladder.of(open_fleet, {"W8A8": (96,), "W4A4@16": (92, 96)}, precisions=rungs, training_share=1.0)
+    rungs = tuple(map(parse_rung, ("W8A8", "W4A4@8")))
+    job = {"architecture": "cnn4:width=0.25,input=1x16x16,classes=12", "precisions": rungs, "training_share": 1.0}
+    ladder = Ladder.of(open_fleet, {"W8A8": (96,), "W4A4@8": (92, 96), "W4A4": (92, 96)}, **job)
     ladder.rest()
     with client_of(api_context_of(ladder.fleet)) as http:
-        told(http, "model", "request", "W4A4@16", "--train")
+        told(http, "model", "request", "W4A4@8", "--train")
         while not any(offer.precision == "W4A4" for offer in ladder.trainings()):
             assert ladder.step()
         told(http, "pause")
         ladder.rest()
         assert ": paused, after 1 of" in told(http, "rounds")
         (offer,) = http.get(f"/api/v1/rounds/{ladder.trainings()[-1].round}").json()["offers"]
-        assert (offer["precision"], offer["works_on"]) == ("W4A4", "W4A4@16")
+        assert (offer["precision"], offer["works_on"]) == ("W4A4", "W4A4@8")
         told(http, "resume")
         assert ": running, after 1 of" in told(http, "rounds")
 

@@ -74,8 +74,8 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     assert fleet.state() == "collecting"
     # roll back a bad model, though a round is running
     assert say("restore", "1").splitlines() == [
-        "round 4 was running and is aborted",
         "version 1 is the current model again, as version 5; devices fetch it now",
+        "round 4 was running and is aborted",
     ]
     # the model of a device, as a file
     assert "W8A8.onnx" in say("export", "--device", "pi-2", "--out", str(tmp_path / "models"))
