@@ -11,6 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
@@ -230,10 +231,17 @@ class _Fitter:
         self._labels_K = np.arange(len(classes))
         self._labels_N = np.array([classes.index(name) for name in labelled.names])
         self._groups = labelled.groups
-        self._x_NI = model.scale.real(labelled.records["values"])
-        self._familiar = Familiar.of(self._x_NI, self._labels_N, self._groups, len(classes), model.roots)
         features = Features(labelled.records, np.arange(len(labelled.names)), self._labels_N, groups=self._groups)
         self._learner = SiteLearner(model, features)
+
+    @cached_property
+    def _x_NI(self) -> Float32:
+        """Computed only after solving, which needs the most memory."""
+        return self._model.scale.real(self._learner.features.records["values"])
+
+    @cached_property
+    def _familiar(self) -> Familiar | None:
+        return Familiar.of(self._x_NI, self._labels_N, self._groups, len(self._classes), self._model.roots)
 
     def solve_alone(self) -> Classifier:
         learner = self._learner

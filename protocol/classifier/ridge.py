@@ -238,8 +238,10 @@ def regress(x_RJ: Float64, y_RK: Float64, penalty_I: Float64) -> Float64:
     weights_R = last_R / (last_R @ last_R)
     mean_I = weights_R @ x_RJ[:, :-1]
     root_I = np.sqrt(penalty_I)
-    z_RI = np.outer(last_R, -mean_I)  # in place from here on, which saves a camera 3 MB
+    z_RI = np.outer(last_R, -mean_I)  # in place from here on, which saves a camera 5 MB
     z_RI += x_RJ[:, :-1]
     z_RI /= root_I
-    w_IK = z_RI.T @ np.linalg.solve(z_RI @ z_RI.T + np.eye(len(z_RI)), y_RK) / root_I[:, None]
+    products_RR = z_RI @ z_RI.T
+    products_RR[np.diag_indices(len(z_RI))] += 1
+    w_IK = z_RI.T @ np.linalg.solve(products_RR, y_RK) / root_I[:, None]
     return np.vstack([w_IK, weights_R @ y_RK - mean_I @ w_IK])
