@@ -194,7 +194,7 @@ class Candidates:
 
 
 def _for_real_features(agents: PersonalClassifier, model: Model) -> Float64:
-    """Undo `protocol.classifier.site_file.for_stored_features`."""
+    """Undo `protocol.classifier.site.for_stored_features`."""
     layer_KJ = agents.layer_KJ.astype(np.float64) / model.factor
     layer_KJ[:, -1] += layer_KJ[:, :-1].sum(axis=1) * model.scale.zero
     layer_KJ[:, :-1] /= model.scale.step
@@ -272,9 +272,8 @@ class _Fitter:
         scale = usual_scale(len(self._classes))
         if len(rows_M) and len(set(folds_N.tolist())) > 1:
             logits_MK = held_out.logits(self._x_NI, folds_N)[rows_M]
-            right, right_with_half = (
-                int(self._learner.is_correct(each)[rows_M].sum()) for each in (held_out, with_half)
-            )
+            right = int(self._learner.is_correct(held_out)[rows_M].sum())
+            right_with_half = int(self._learner.is_correct(with_half)[rows_M].sum())
             validation = Validation(rows_M, softmax(logits_MK), right, right_with_half)
             fitted = fitted_scale(_scores(logits_MK), self._labels_N[rows_M])
             scale = fitted if self._groups.held_back else min(fitted, scale)

@@ -1,1 +1,1 @@
-"""Trains only the classifier, in numpy, on features computed by the installed integer model."""
+"""Learns and validates the linear classifier, in numpy, on the features of the device's pictures."""

@@ -103,6 +103,15 @@ def test_a_class_that_the_fleet_lacks_is_learned_from_one_visit_but_not_judged(m
     assert classifier.validation.rows_M.tolist() == list(range(16))
 
 
+@pytest.mark.parametrize("has_fleet", [False, True])
+def test_labels_of_a_single_visit_are_learned_but_not_validated(model: Model, has_fleet: bool) -> None:
+    pictures = labelled(1, a=3, b=3)
+    pictures.groups.folds_N[:] = 0
+    fleet = fleet_of(model, labelled(2, a=30, b=30)) if has_fleet else None
+    classifier = fit(model, pictures, "ba", fleet, 60).best
+    assert (answers(model, classifier, labelled(3, a=2, b=2)), classifier.validation) == ([*"aabb"], None)
+
+
 def test_the_devices_labels_win_over_a_fleet_that_is_wrong_here(model: Model) -> None:
     classifier = fit(model, labelled(1, a=2, b=3), "ba", fleet_of(model, labelled(2, a=30, b=30))).best
     assert answers(model, classifier, labelled(3, a=3, b=3)) == [*"aaabbb"]
