@@ -1,7 +1,7 @@
 """Back up a running fleet to a single file, and restore it into an empty folder.
 
 The file is a tar archive, gzipped if its name ends in .gz or .tgz. It contains a snapshot of the database (always as
-SQLite), the files that `_list_files` chooses, and finally `backup.json` with the SHA-256 of each. Blobs are
+SQLite), the state folder's other files, and finally `backup.json` with the SHA-256 of each. Blobs are
 immutable and are not deleted during a backup, so they match the snapshot. Only the owner can read the archive, as it
 holds the fleet's keys.
 """

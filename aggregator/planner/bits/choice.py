@@ -3,7 +3,7 @@
     the job has `rates`           `choose_rates`: its policy decides (`rates`)
     otherwise, in fine-tuning     `coding_by_budgets`: each device's budget decides
       with a metered link         `with_sparse_recipes`
-    otherwise, from scratch       the job's recipe, or the one that was chosen with a device's precision (`TrainingOption`)
+    otherwise, from scratch       the job's recipe, or the `TrainingOption` chosen with a device's precision
 
 `fedaq.FedAq` divides one budget of the whole fleet. In fine-tuning, each device has its own, and most of it goes into
 computing. A device therefore sends fewer bits only if that pays for one more of the run's rounds.
