@@ -1,6 +1,6 @@
 """Read an exact model file back, and rewrite it in the forms that accelerators and their converters accept.
 
-Those have float operators, which converters fuse with the QuantizeLinear and DequantizeLinear around them.
+These forms have float operators, which converters fuse with the QuantizeLinear and DequantizeLinear around them.
 
 TensorRT has only int8 with the zero point 0, where the output of a ReLU would lose one of its 8 bits. So the symmetric
 form subtracts a shift of 128 steps from such values. Saturation at −128 then acts as the ReLU, and convolutions undo

@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import sqrt
-from statistics import median
 from typing import Final, Self
 
 from bitfleet.protocol.classifier.class_names import quoted
@@ -134,4 +133,6 @@ def are_too_few(pictures_K: Iterable[int]) -> bool:
 
     `pictures_K` counts those that can be cross-validated, so it is 0 for a class that is all in one fold.
     """
+    from statistics import median  # noqa: PLC0415 (it loads `decimal`, which most commands do not need)
+
     return median(list(pictures_K) or [0]) < LEAST_PER_CLASS

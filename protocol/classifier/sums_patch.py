@@ -1,8 +1,8 @@
 """Patches, which turn one set of feature sums into another without loss (BF-290, BF-291).
 
 A picture changes P by a matrix of rank one, or up to four with its flipped copies, and one row of T. A patch has a few
-columns of that change, and the rows. It is a function of the two sets of sums, so it reveals nothing
-that they do not.
+columns of that change, and the rows. It is a function of the two sets of sums, so it reveals nothing that they
+do not.
 
 Layout: as that of feature sums, with `BFFP`. The header has the keys of `SumsHeader` and of `_Change`, and lists only
 the rows that have changed. The stream has the columns, and then the change of each of those rows, in zigzag code.

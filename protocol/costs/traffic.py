@@ -12,7 +12,7 @@ A cell's energy per bit follows from path loss, Shannon capacity and transmit po
     e = P / r                           joules per bit
     g = −(128.1 + 37.6 · log10 d/km) dB 3GPP TR 36.814, table A.2.1.1.2-3, urban macro at 2 GHz
 
-The model ignores shadowing, fading, protocol overhead and idle listening. Its figures are only good for ranking
+That model ignores shadowing, fading, protocol overhead and idle listening. Its figures are only good for ranking
 communication schemes. They are marked `modelled` and are never mixed with measurements.
 """
 
