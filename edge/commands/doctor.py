@@ -72,32 +72,14 @@ from bitfleet.protocol.model.rungs import with_pixels
 from bitfleet.protocol.operators import operators
 from bitfleet.protocol.wire.membership import read_roster
 
-TEGRA_RELEASE: Final = Path("/etc/nv_tegra_release")
-JETSON_PREFIX: Final = "/opt/bitfleet"
-
-
-def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
-    """Say how PyTorch is added to this kind of installation, or that it cannot be."""
-    if "BITFLEET_LAUNCHER" in os.environ or is_container_image():
-        return "cards, the Debian package and containers cannot use PyTorch: remove the setting"
-    if for_cuda and _is_jetpack_6():
-        return "JetPack 6 has no PyTorch with CUDA for the agent's Python: build it from source, or remove the setting"
-    install = f"sudo {JETSON_PREFIX}/bin/pip install" if sys.prefix == JETSON_PREFIX else install_command()
-    return f"restart the agent after running: {install} --upgrade {quote(requirement)}"
-
-
-def _is_jetpack_6() -> bool:
-    with suppress(OSError):
-        return TEGRA_RELEASE.read_bytes().startswith(b"# R36 ")
-    return False
-
-
 MIN_INFERENCE_MEMORY_BYTES: Final = 128 * MEGABYTE
 MIN_TRAINING_MEMORY_BYTES: Final = 512 * MEGABYTE
 """PyTorch itself uses 219 MB. The rest is for the activations of a reduced ResNet18."""
 MIN_CLASSIFIER_MEMORY_BYTES: Final = 192 * MEGABYTE
 """Agent and trainer together (`scripts/bench/light`), with a margin. The engine trains small networks in as little."""
 MIN_DISK_BYTES: Final = 256 * MEGABYTE
+TEGRA_RELEASE: Final = Path("/etc/nv_tegra_release")
+JETSON_PREFIX: Final = "/opt/bitfleet"
 _SYSTEMD_FOLDER: Final = Path("/run/systemd/system")
 """Exists if systemd has started this machine."""
 _CLASSES_ADVICE: Final = "start the agent and the aggregator, which accepts a new class or asks about it"
@@ -344,6 +326,22 @@ def _check_chosen_trainer(config: Config) -> Finding:
     if last.outcome is Outcome.ON_BUDGET:
         return warning(f"{unused} while the device has a budget", "remove the budget, or the setting")
     return passed(f"torch {found} did the last training, on {TORCH_DEVICES[config.trainer]}")
+
+
+def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
+    """Say how PyTorch is added to this kind of installation, or that it cannot be."""
+    if "BITFLEET_LAUNCHER" in os.environ or is_container_image():
+        return "cards, the Debian package and containers cannot use PyTorch: remove the setting"
+    if for_cuda and _is_jetpack_6():
+        return "JetPack 6 has no PyTorch with CUDA for the agent's Python: build it from source, or remove the setting"
+    install = f"sudo {JETSON_PREFIX}/bin/pip install" if sys.prefix == JETSON_PREFIX else install_command()
+    return f"restart the agent after running: {install} --upgrade {quote(requirement)}"
+
+
+def _is_jetpack_6() -> bool:
+    with suppress(OSError):
+        return TEGRA_RELEASE.read_bytes().startswith(b"# R36 ")
+    return False
 
 
 def check_runtime() -> Finding:
