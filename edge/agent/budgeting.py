@@ -16,8 +16,8 @@ from bitfleet.edge.agent.power import Power
 from bitfleet.edge.measure.meters.base import Coverage, Meter, MeterError, Reading
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal
-from bitfleet.edge.system.account import SAVE_EVERY_S, Account
-from bitfleet.edge.system.budget import budget_in_force, limit_of, write_offered
+from bitfleet.edge.system.account import SAVE_EVERY_S, Account, limit_of
+from bitfleet.edge.system.budget import budget_in_force, write_offered
 from bitfleet.edge.system.processor_time import ProcessAccount, Timesheet
 from bitfleet.protocol.costs.budget import Budget
 from bitfleet.protocol.costs.energy import MJ_PER_J

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.camera.camera import Camera
 from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE
-from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.account import Account, limit_of
 from bitfleet.edge.system.board import read_optional
-from bitfleet.edge.system.budget import limit_of, read_offered
+from bitfleet.edge.system.budget import read_offered
 from bitfleet.edge.system.credit import Limit, may_learn
 from bitfleet.edge.system.processor_time import ProcessAccount, total_cpu_s
 from bitfleet.protocol.costs.budget import Budget

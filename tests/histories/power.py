@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from histories.spending import DAY_S, WAITING_J_PER_DAY
 
 from bitfleet.edge.agent.policy import Energy
-from bitfleet.edge.system.budget import limit_of
+from bitfleet.edge.system.account import limit_of
 from bitfleet.edge.system.credit import Credit
 from bitfleet.protocol.costs.budget import MAINS, Budget
 from bitfleet.protocol.wire.messages import ModelOffer

@@ -16,9 +16,8 @@ from bitfleet.edge.agent.budgeting import READ_EVERY_S, AgentAccount
 from bitfleet.edge.measure.meters.base import Accuracy, Coverage, ModelledMeter
 from bitfleet.edge.storage.files import PAGE_BYTES
 from bitfleet.edge.storage.permissions import ACCOUNT_FILE
-from bitfleet.edge.system.account import DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
+from bitfleet.edge.system.account import DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment, limit_of
 from bitfleet.edge.system.board import work_mj
-from bitfleet.edge.system.budget import limit_of
 from bitfleet.edge.system.credit import Limit
 from bitfleet.edge.system.processor_time import ProcessAccount, Timesheet
 from bitfleet.protocol.costs.budget import Budget
