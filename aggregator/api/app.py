@@ -127,6 +127,7 @@ def serve_http(
             timeout_graceful_shutdown=GOODBYE_WITHIN_S,
             http="h11",  # httptools, where it is installed, has no limit and joins long headers in quadratic time
             h11_max_incomplete_event_size=MAX_HEADERS_BYTES,
+            ws="none",  # nothing uses WebSockets
             loop="asyncio",  # uvloop, if installed, does not exit while a client keeps a TLS connection open
             ssl_certfile=keyring.certificate(SERVER) if keyring else None,
             ssl_keyfile=keyring.key(SERVER) if keyring else None,

@@ -1,9 +1,5 @@
-"""The web page. It shows the API's data with NiceGUI, and the API's change feed keeps it up to date.
+"""The web page: Jinja templates draw the API's response models, and htmx keeps them up to date.
 
-Each page has a `View`, which loads data with the API's queries, and a `show` function, which draws it.
-NiceGUI allows one application per process, so tests run the page in a child process.
+Each page has a function that calls the API's queries, and a template. Each action has a function that returns its
+form (`dialogs`). A browser keeps no connection open: it asks every second whether anything has changed (`app`).
 """
-
-from bitfleet.aggregator.dashboard.install import install
-
-__all__ = ["install"]

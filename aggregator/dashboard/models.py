@@ -1,193 +1,111 @@
-"""The Models page: rungs or versions, their files and accuracy, the devices that run them, and rollback."""
+"""The Models page: rungs or versions with their files and accuracy, fine-tuning runs, and what has changed."""
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from sqlalchemy import func, select
-
 from bitfleet.aggregator.api.queries import Window
+from bitfleet.aggregator.api.queries.audit import EVENT_ACTIONS, Event, accuracy_by_rung, job_events
 from bitfleet.aggregator.api.queries.ladder import ladder_view
-from bitfleet.aggregator.api.queries.models import LISTED, model_view, model_views, weight_bits
-from bitfleet.aggregator.api.views import some_of
-from bitfleet.aggregator.api.views.models import ClassAccuracyView, EvaluationView, ExportView, ModelView
-from bitfleet.aggregator.dashboard import dialogs, export_dialog, ladder, timeline, trainings, words
-from bitfleet.aggregator.dashboard.devices import runs
-from bitfleet.aggregator.dashboard.forms import offer
-from bitfleet.aggregator.dashboard.frame import Page
-from bitfleet.aggregator.dashboard.live import PageContext
-from bitfleet.aggregator.dashboard.parts import (
-    Column,
-    badge,
-    box,
-    card,
-    choice,
-    disclosure,
-    download,
-    empty,
-    heading,
-    link,
-    say,
-    show_more,
-    table,
-    when,
+from bitfleet.aggregator.api.queries.models import model_view, model_views, weight_bits
+from bitfleet.aggregator.api.queries.page import (
+    RungInUse,
+    accuracy_by_precision,
+    model_file,
+    rungs_in_use,
+    timeline_revision,
+    version_count,
 )
-from bitfleet.aggregator.models import deployed, versions
-from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.api.views import some_of
+from bitfleet.aggregator.api.views.models import LadderView, ModelView, PlaceView, is_unused, unused_rungs
+from bitfleet.aggregator.api.views.rounds import training_costs, training_results, training_state, training_title
+from bitfleet.aggregator.dashboard.rendering import NOTHING, Variables, Visit, percent
+from bitfleet.aggregator.model_states import TrainingView
+from bitfleet.aggregator.models import deployed
+from bitfleet.aggregator.planner.rungs.reasons import Blocked
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Export, Model
 from bitfleet.common.number_formats import plural
-from bitfleet.common.terminal import CLASSES_SHOWN
-from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.protocol.model.rungs import RungNamer
+from bitfleet.protocol.text import printable
 
-STEP: Final = 10
-CHARTED: Final = 200
-"""The number of versions in the chart; more points would not be distinguishable."""
-NO_RUNGS: Final = "The first model is made as soon as devices have pictures of two classes."
-NO_FILES: Final = "After each successful round, the model is exported at every precision that devices run."
+Points = Sequence[tuple[float, float]]
+"""Times, and the accuracy at each."""
 
-
-class View:
-    """What the page shows. `current` holds the versions that devices are offered, and `gone` the pruned files."""
-
-    def __init__(self, session: JobSession, context: PageContext) -> None:
-        job = context.api.context
-        asked = context.query.get("version", "")
-        newest = versions.exported(session) or 0
-        self.ladder = ladder_view(session, job.job, context=job)
-        self.current = {row.version for row in released(session).values()} if self.ladder.rungs else {newest}
-        self.rows = model_views(session, job, Window(context.shown(STEP)), exported=True).rows
-        self.whole = session.scalar(select(func.count()).select_from(Model).where(Model.of_job(session), *LISTED)) or 0
-        running = deployed.in_fleet(session, job)
-        self.rungs = ladder.rows_of(session, job, self.ladder, running) if self.ladder.rungs else []
-        if asked.isdecimal() and len(asked) < 10:
-            version = int(asked)
-        elif self.rungs:
-            version = _most_used(self.rungs) or versions.current(session).version
-        else:
-            version = self.rows[0].version if self.rows else 0
-        chosen = model_view(session, job, version)
-        self.chosen = chosen if chosen and chosen.exports else None
-        self.running = {(each.version, each.precision): each.devices for each in running}
-        self.accuracies = {} if self.rungs else _accuracies(session, newest)
-        models = [*self.rows, *([chosen] if chosen else [])]
-        files = {model.digest for model in models} | {export.digest for model in models for export in model.exports}
-        self.gone = {digest for digest in files if digest not in job.fleet.blobs}
-        for model in (model for model in models if model.is_withheld):
-            self.gone |= {model.digest, *(export.digest for export in model.exports)}
-        self.changes = timeline.View(session, context)
-        self.trainings = recent(session, job)
+_STEP: Final = 10
 
 
-def _most_used(rungs: Sequence[ladder.Row]) -> int:
-    """Return the version of the rung with the most devices, or of the higher one in a tie. 0 if none has a file."""
-    by_devices = sorted(rungs, key=lambda row: -row.devices)
-    return next((row.file.version for row in by_devices if row.file), 0)
+def read_models(visit: Visit, session: JobSession) -> Variables:
+    context = visit.api.context
+    ladder = ladder_view(session, context.job, context=context)
+    running = deployed.in_fleet(session, context)
+    rungs = rungs_in_use(session, context.fleet, ladder, running)
+    unused = [row.rung.name for row in rungs if is_unused(row.rung) and not row.devices]
+    versions = model_views(session, context, Window(visit.shown(_STEP)), exported=True).rows
+    chosen = model_view(session, context, _chosen_version(visit, rungs, versions))
+    exports = sorted(chosen.exports, key=lambda file: weight_bits(file.precision), reverse=True) if chosen else []
+    devices_by_version = Counter[int]()
+    devices_by_file = Counter[tuple[int, str]]()
+    for each in running:
+        devices_by_version[each.version] += each.devices
+        devices_by_file[each.version, each.precision] += each.devices
+    return {
+        "ladder": ladder,
+        "rungs": [row for row in rungs if row.rung.name not in unused],
+        "rung_states": {row.rung.name: _rung_state(row) for row in rungs},
+        "unused": unused_rungs(unused) if unused else "",
+        "ladder_chart": ladder_chart(ladder, least_rungs=2),
+        "can_export": bool(context.job.rungs),
+        "chosen": chosen if exports else None,
+        "made_from": _made_from(chosen) if chosen and chosen.coverage else "",
+        "exports": exports,
+        "files": {
+            each.precision: model_file(session, context.fleet, chosen.version, each.precision)
+            for each in exports
+            if chosen
+        },
+        "versions": versions,
+        "accuracy_ranges": {model.version: _accuracy_range(model) for model in versions},
+        "step": _STEP,
+        "whole": version_count(session),
+        "devices_by_version": devices_by_version,
+        "devices_by_file": devices_by_file,
+        **read_trainings(visit, recent(session, context), ladder.named),
+        **_read_changes(visit, session, {} if rungs else accuracy_by_precision(session)),
+    }
 
 
-def _accuracies(session: JobSession, newest: int) -> Mapping[str, list[tuple[float, float]]]:
-    """Return the time and accuracy of each version, by precision."""
-    rows = select(Export.precision, Model.made_at, Export.accuracy).join(Model, Model.version == Export.version)
-    rated = rows.where(Export.accuracy.is_not(None), Export.version > newest - CHARTED).order_by(Export.version)
-    found = dict[str, list[tuple[float, float]]]()
-    for precision, made_at, accuracy in session.execute(rated):
-        found.setdefault(precision, []).append((made_at, accuracy or 0.0))
-    return {name: found[name] for name in sorted(found, key=weight_bits, reverse=True)}
+def _chosen_version(visit: Visit, rungs: Sequence[RungInUse], versions: Sequence[ModelView]) -> int:
+    """By default, that of the rung with the most devices, or of the higher one in a tie, or else the newest."""
+    asked = visit.query.get("version", "")
+    if asked.isdecimal() and len(asked) < 10:
+        return int(asked)
+    most_used = (row.file.version for row in sorted(rungs, key=lambda row: -row.devices) if row.file)
+    return next(most_used, versions[0].version if versions else 0)
 
 
-def show(context: PageContext, view: View) -> None:
-    with heading("Models"):
-        export_dialog.show_button(context)
-        if any(rung.trained for rung in view.ladder.rungs):
-            offer(context, "reset_model", "Reset fine-tuning", dialogs.reset_model(), "danger")
-    if not (view.chosen or view.rows):
-        empty("No model files yet", NO_RUNGS if view.rungs else NO_FILES)
-        return
-    with box("stack"):
-        if view.rungs:
-            _ladder(context, view)
-            trainings.show(view.trainings, context.query, view.ladder.named)
-        if view.chosen is None:
-            empty("This version has no files", "Choose one of the versions below.")
-        elif view.rungs:
-            _of_rung(context, view, view.chosen)
-        else:
-            _files(context, view, view.chosen)
-            if view.chosen.evaluation:
-                with card("Accuracy by class", classes="flush"):
-                    _classes(view.chosen.evaluation)
-        with disclosure("Earlier versions and changes") if view.rungs else box(), box("stack"):
-            timeline.show(
-                context, view.changes, {words.bits_of(name): points for name, points in view.accuracies.items()}
-            )
-            _versions(context, view)
+def _rung_state(row: RungInUse) -> list[str]:
+    sentences = [_rung_origin(row)]
+    activity = row.rung.activity
+    if activity and (activity.requested or activity.code is not Why.UP_TO_DATE):
+        sentences.append(f"Requested. {activity.text}" if activity.requested else activity.text)
+    return list(filter(None, sentences))
 
 
-def _ladder(context: PageContext, view: View) -> None:
-    ladder.show(view.rungs, context.query, view.chosen.version if view.chosen else 0, view.ladder)
-    if sum(bool(rung.energy_mj and rung.accuracy is not None) for rung in view.ladder.rungs) > 1:
-        with card("Accuracy against energy per picture", classes="flush"):
-            ladder.chart(view.ladder)
-
-
-def _of_rung(context: PageContext, view: View, model: ModelView) -> None:
-    """Show the details of a version. Only an earlier one has its files here, since the ladder has the newest."""
-    with card(f"{_rung_of(view, model)}, version {model.version}", classes="flush") as element:
-        element.key = "files"
-        with box("row inset"):
-            with box("soft", "span"):
-                say("Created " if model.version in view.current else "An earlier version, created ")
-                when(model.made_at)
-            in_ladder = {row.file.digest for row in view.rungs if row.file}
-            for file in model.exports:
-                if file.digest not in view.gone | in_ladder:
-                    with box("named", "span"):
-                        download(model.version, file.precision, file.digest)
-                        say(f"{file.name}, {words.size(file.model_bytes)}", "soft small")
-            _offer_restore(context, view, model)
-        if model.coverage:
-            say(_made_from(model), "inset", "p")
-        if model.evaluation:
-            with disclosure("Accuracy by class", "in-flush"):
-                _classes(model.evaluation)
-
-
-def _rung_of(view: View, model: ModelView) -> str:
-    return model.rung or view.ladder.rungs[0].name
-
-
-def _files(context: PageContext, view: View, model: ModelView) -> None:
-    def devices(file: ExportView) -> object:
-        count = view.running.get((model.version, file.precision), 0)
-        return link(plural(count, "device"), f"/devices?precision={file.precision}") if count else "none"
-
-    def link_to(file: ExportView) -> None:
-        if file.digest in view.gone:
-            say("no longer kept")
-        else:
-            download(model.version, file.precision, file.digest)
-
-    columns: list[Column[ExportView]] = [
-        Column("Weights", lambda file: runs(file.precision)),
-        Column("Accuracy", lambda file: words.percent(file.accuracy), number=True),
-        Column("Size", lambda file: words.size(file.model_bytes), number=True),
-        Column("Devices that run it", devices, number=True),
-        Column("File", link_to, number=True),
-    ]
-    with card(f"Version {model.version}", classes="flush") as element:
-        element.key = "files"
-        with box("row inset"):
-            if model.version in view.current:
-                badge("accepted", "current version")
-            with box("soft", "span"):
-                say("created ")
-                when(model.made_at)
-            _offer_restore(context, view, model)
-        if model.coverage:
-            say(_made_from(model), "inset soft small", "p")
-        files = sorted(model.exports, key=lambda export: weight_bits(export.precision), reverse=True)
-        table(files, columns)
+def _rung_origin(row: RungInUse) -> str:
+    rung = row.rung
+    if row.file is None and rung.objection_code in {None, Blocked.UNMEASURED}:
+        return ""
+    if rung.objection:
+        return f"Not offered: {rung.objection}."
+    state = "Fine-tuned on the fleet's pictures." if rung.trained else "Pretrained layers, with the fleet's classes."
+    if rung.export_only:
+        state += " For export only."
+    if rung.model_labelled:
+        state += f" Also learned from {rung.model_labelled:,} model-labelled pictures."
+    return state
 
 
 def _made_from(model: ModelView) -> str:
@@ -199,72 +117,118 @@ def _made_from(model: ModelView) -> str:
     return f"{made} It lacks {plural(sum(model.missing.values()), 'picture')} of {some_of(sorted(model.missing))}."
 
 
-def _offer_restore(context: PageContext, view: View, model: ModelView) -> None:
-    if model.version not in view.current and model.digest not in view.gone:
-        offer(context, "restore", "Roll back", dialogs.restore(model.version))
-
-
-def _versions(context: PageContext, view: View) -> None:
-    counts = Counter[int]()
-    for (version, _), count in view.running.items():
-        counts[version] += count
-
-    def name(model: ModelView) -> None:
-        with box("named", "span"):
-            choice(f"Version {model.version}", {**context.query, "version": str(model.version)})
-            if view.rungs:
-                say(_rung_of(view, model) + (", fine-tuned" if model.trained_in else ""), "soft small")
-            elif model.version in view.current:
-                badge("accepted", "current")
-
-    columns: list[Column[ModelView]] = [
-        Column("Version", name),
-        Column("Created", lambda model: when(model.made_at, "at"), number=True),
-        Column("Accuracy", _accuracy, number=True),
-        Column("Devices that run it", lambda model: str(counts[model.version] or words.NOTHING), number=True),
-        Column("", lambda model: _offer_restore(context, view, model), number=True),
-    ]
-    with card("Released versions", classes="flush"):
-        chosen = next((place for place, model in enumerate(view.rows) if model == view.chosen), None)
-        table(view.rows, columns, chosen)
-        show_more(context.query, len(view.rows), STEP, view.whole)
-
-
-def _accuracy(model: ModelView) -> object:
+def _accuracy_range(model: ModelView) -> str:
     """A version that was trained from scratch has a file, and an accuracy, for each precision."""
     rated = sorted(export.accuracy for export in model.exports if export.accuracy is not None)
-    if rated and model.accuracy_record is None:
-        return " to ".join(dict.fromkeys(map(words.percent, (rated[0], rated[-1]))))
-    return ladder.show_accuracy(model.accuracy_record)
+    return " to ".join(dict.fromkeys(map(percent, (rated[0], rated[-1])))) if rated else NOTHING
 
 
-def show_evaluation(found: EvaluationView) -> None:
-    """Show the accuracy, the most common mistakes, and which pictures would help."""
-    say(f"Version {found.version}: {found.summary}.", tag="p")
-    if found.confusions:
-        say(f"{found.confusions}.", "soft small", "p")
-    if found.advice:
-        say(found.advice, "soft small", "p")
-    elif found.wanted:
-        say(f"More pictures of {quoted(found.wanted)} would help most.", "soft small", "p")
+# --- the ladder's chart ---
+
+_BUDGETS: Final = 8
+"""More lines would hide the rungs."""
 
 
-def _classes(found: EvaluationView) -> None:
-    columns: list[Column[ClassAccuracyView]] = [
-        Column("Class", lambda row: row.name),
-        Column("Correct", lambda row: f"{row.right:,} of {row.pictures:,}", number=True),
-        Column(
-            "Most often mistaken for",
-            lambda row: f"{row.taken_for} ({row.confused:,})" if row.confused else words.NOTHING,
-        ),
+def ladder_chart(ladder: LadderView, least_rungs: int = 1) -> Variables | None:
+    """Chart the rungs that are measured on one basis, with each device on its rung and its budget as a line."""
+    records = {rung.precision: rung.accuracy_record for rung in ladder.rungs if rung.accuracy_record}
+    basis = next((record.applies_to for record in records.values()), "")
+    measured = {name: record.value for name, record in records.items() if record.applies_to == basis}
+    rungs = [rung for rung in ladder.rungs if rung.picture_mj and rung.precision in measured]
+    if len(rungs) < least_rungs:
+        return None
+    rungs.sort(key=lambda rung: rung.picture_mj or 0.0)
+    budgets = ((place.picture_budget_mj, place.device) for place in reversed(ladder.devices))
+    owners = {budget_mj: device for budget_mj, device in budgets if budget_mj is not None}
+    return {
+        "kind": "ladder",
+        "rungs": [{"name": rung.name, "mj": rung.picture_mj, "accuracy": measured[rung.precision]} for rung in rungs],
+        "devices": [
+            {**dot, "accuracy": measured[rung.precision]}
+            for rung in rungs
+            for dot in _dots([place for place in ladder.devices if place.precision == rung.precision])
+        ],
+        "budgets": [{"name": f"budget of {device}", "mj": mj} for mj, device in sorted(owners.items())[:_BUDGETS]],
+    }
+
+
+def _dots(places: Sequence[PlaceView]) -> list[Variables]:
+    """The devices of a rung are close together, so only the middle one has a caption, which names them all."""
+    names = dict[float, list[str]]()
+    for place in sorted(places, key=lambda place: place.picture_mj):
+        names.setdefault(place.picture_mj, []).append(place.device)
+    caption = ", ".join(place.device for place in places) if len(places) <= 2 else plural(len(places), "device")
+    return [
+        {"name": some_of(devices), "mj": mj, "caption": caption if index == (len(names) - 1) // 2 else ""}
+        for index, (mj, devices) in enumerate(names.items())
     ]
-    with box("inset"):
-        show_evaluation(found)
-        listed = plural(sum(row.pictures for row in found.classes), "validation picture")
-        say(f"The table covers {listed} of the devices that run this version.", "soft small", "p")
-    table(found.classes[:CLASSES_SHOWN], columns)
-    if len(found.classes) > CLASSES_SHOWN:
-        say(f"{len(found.classes) - CLASSES_SHOWN:,} more classes have higher accuracy.", "inset soft small", "p")
 
 
-PAGE: Final = Page("/models", "Models", View, show)
+# --- fine-tuning runs ---
+
+
+def read_trainings(visit: Visit, trainings: Sequence[TrainingView], named: RungNamer) -> Variables:
+    """Return the variables of `training.html`: the first run, or the one whose tab is chosen."""
+    if not trainings:
+        return {"training": None}
+    by_tab = {"": trainings[0]} | {str(each.rounds[0]): each for each in trainings[1:]}
+    training = by_tab.get(visit.query.get("training", ""), trainings[0])
+    losses = {step.round: round(step.loss, 3) for step in training.steps if step.loss is not None}
+    chart = {"kind": "loss", "title": "training loss", "rounds": list(losses), "values": list(losses.values())}
+    return {
+        "training": training,
+        "training_tabs": {tab: training_title(each, named) for tab, each in by_tab.items()},
+        "training_state": training_state(training),
+        "training_results": training_results(training, named),
+        "training_costs": training_costs(training),
+        "loss_chart": chart if len(losses) > 1 else None,
+    }
+
+
+# --- what has changed ---
+
+_LATEST: Final = 5
+"""Changes listed at first."""
+
+
+def _read_changes(visit: Visit, session: JobSession, by_precision: Mapping[str, Points]) -> Variables:
+    """Put the job's events on the same time axis as its accuracy, which is `by_precision` if it has no ladder."""
+    context = visit.api.context
+    events, (by_rung, applies_to) = visit.cached(
+        "changes",
+        timeline_revision(session, context),
+        lambda: (job_events(session), accuracy_by_rung(session, context)),
+    )
+    series = {f"{weight_bits(name)}-bit": points for name, points in by_precision.items()} or by_rung
+    chosen = [event for event in events if visit.query.get("changes", "") in {"", event.kind}]
+    shown = chosen if visit.query.get("older") else chosen[:_LATEST]
+    longest = max(series, key=lambda name: len(series[name]), default="")
+    kinds = [kind for kind in EVENT_ACTIONS if any(event.kind == kind for event in events)]
+    title = f"accuracy {'on the hold-out set' if by_precision else applies_to}"
+    return {
+        "accuracy_chart": _accuracy_chart(title, series, chosen),
+        "change_tabs": {"": "All"} | {kind: kind.capitalize() for kind in kinds} if events else {},
+        "changes": shown,
+        "older": len(chosen) - len(shown),
+        "compared": longest,
+        "accuracy_around": {event: _accuracy_around(series.get(longest, ()), event.at) for event in shown},
+    }
+
+
+def _accuracy_chart(title: str, series: Mapping[str, Points], events: Sequence[Event]) -> Variables | None:
+    if all(len(points) < 2 for points in series.values()):
+        return None
+    begin = min(at for points in series.values() for at, _ in points)
+    return {"kind": "accuracy", "title": title, "series": series, "marks": chart_marks(events, begin)}
+
+
+def chart_marks(events: Sequence[Event], since: float) -> list[tuple[float, str]]:
+    return [(event.at, printable(event.text)) for event in events if event.at >= since]
+
+
+def _accuracy_around(points: Points, at: float) -> str:
+    """Format the accuracy of the last version before a time, and of the first one since."""
+    place = bisect_left(points, at - 1.0, key=lambda point: point[0])  # a rollback is logged just after its version
+    if not 0 < place < len(points):
+        return NOTHING
+    return f"{percent(points[place - 1][1])} → {percent(points[place][1])}"

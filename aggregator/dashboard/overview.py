@@ -1,228 +1,169 @@
-"""The Overview page: what needs attention, then the state of the fleet."""
+"""The Overview page: what needs attention, then the state of the job."""
 
-from collections import Counter
-from collections.abc import Sequence
-from typing import Any, Final
-
-from sqlalchemy import select
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
 
 from bitfleet.aggregator.api.queries import Window
-from bitfleet.aggregator.api.queries.devices import device_counts, group_names
-from bitfleet.aggregator.api.queries.fleet import how_to_rate, leaf_devices, leaf_views, privacy_view
-from bitfleet.aggregator.api.queries.ladder import ladder_view, progress_view
-from bitfleet.aggregator.api.queries.models import evaluation_view, fleet_gain, newest_version, running_models
+from bitfleet.aggregator.api.queries.fleet import how_to_rate, privacy_view, status_view
+from bitfleet.aggregator.api.queries.ladder import ladder_view
+from bitfleet.aggregator.api.queries.page import awaited_devices
 from bitfleet.aggregator.api.queries.rounds import round_views
-from bitfleet.aggregator.api.views import some_of
-from bitfleet.aggregator.api.views.fleet import PrivacyView
-from bitfleet.aggregator.api.views.models import RunningModel, model_title
-from bitfleet.aggregator.api.views.rounds import RoundView
-from bitfleet.aggregator.dashboard import attention, dialogs, ladder, progress, rounds
-from bitfleet.aggregator.dashboard.devices import offer_devices
-from bitfleet.aggregator.dashboard.forms import offer
-from bitfleet.aggregator.dashboard.frame import Page
-from bitfleet.aggregator.dashboard.gain import show_gain
-from bitfleet.aggregator.dashboard.leaves import show_leaves
-from bitfleet.aggregator.dashboard.live import PageContext
-from bitfleet.aggregator.dashboard.models import show_evaluation
-from bitfleet.aggregator.dashboard.parts import (
-    Column,
-    box,
-    card,
-    disclosure,
-    empty,
-    heading,
-    link,
-    say,
-    stat,
-    table,
-    when,
-)
-from bitfleet.aggregator.dashboard.presence import COLUMNS, doing, presence_of, show_device
-from bitfleet.aggregator.dashboard.rounds import answer_bar, show_state
-from bitfleet.aggregator.health import Kind, headline
-from bitfleet.aggregator.models import deployed, evaluation
-from bitfleet.aggregator.planner.records import DeviceReport
+from bitfleet.aggregator.api.views.fleet import StatusView, leaf_table, outlook
+from bitfleet.aggregator.api.views.rounds import round_table
+from bitfleet.aggregator.dashboard.job_actions import undo_label
+from bitfleet.aggregator.dashboard.models import ladder_chart
+from bitfleet.aggregator.dashboard.rendering import Variables, Visit
+from bitfleet.aggregator.health.accuracy import current_incident
+from bitfleet.aggregator.health.problem import NAMED
+from bitfleet.aggregator.models import deployed
+from bitfleet.aggregator.planner.waits import Why
+from bitfleet.aggregator.problems import Kind, Problem
 from bitfleet.aggregator.rounds import ACCEPTING
-from bitfleet.aggregator.rounds.activity import activity
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Device, Task, TaskState
-from bitfleet.common.number_formats import plural
 
-LATEST: Final = 5
+_LATEST: Final = 5
 AWAITED: Final = 8
 """How many of the devices that the round is waiting for are shown."""
 
 
-class View:
-    """What the page shows."""
-
-    def __init__(self, session: JobSession, context: PageContext) -> None:
-        job = context.api.context
-        fleet = context.api.fleet
-        self.rounds = latest = round_views(session, Window(LATEST), newest_first=True).rows
-        self.awaited = _awaited(session, latest[0].number) if latest and latest[0].state in ACCEPTING else ()
-        self.attention = attention.View(session, context)
-        self.activity = activity(session, job)
-        self.version = newest_version(session)
-        self.running = deployed.in_fleet(session, job)
-        self.models = running_models(session, job, self.running)
-        self.evaluation = evaluation_view(evaluation.newest(session, job))
-        self.gain = fleet_gain(session, job)
-        self.ladder = ladder_view(session, job.job, context=job)
-        self.progress = progress_view(session, job) if self.ladder.rungs else None
-        self.how_to_rate = how_to_rate(job)
-        self.privacy = privacy_view(session, job.job)
-        self.groups = group_names(session)
-        self.leaves = leaf_views(fleet)
-        at_leaves = leaf_devices(fleet, job.name)
-        at_leaves[""] = at_leaves.total() - at_leaves["revoked"]
-        self.devices = Counter(device_counts(session)) + at_leaves
-        counts = {"online": self.devices["online"], "devices": self.devices[""]}
-        in_headline = None if self.progress else self.running
-        self.headline = headline(self.attention.problems, in_headline, **counts, well_since=fleet.well_since)
+def read_overview(visit: Visit, session: JobSession) -> Variables:
+    context = visit.api.context
+    status = status_view(session, context, "", is_brief=True, has_devices=False)
+    rounds = round_views(session, Window(_LATEST), newest_first=True, job=context.job).rows
+    is_collecting = rounds and rounds[0].state in ACCEPTING
+    ladder = ladder_view(session, context.job, context=context)
+    uses_lower_rung = any(rung.devices and rung.accuracy is not None for rung in ladder.rungs[1:])
+    return {
+        "status": status,
+        "problems": [_with_remedies(visit, session, problem) for problem in status.problems],
+        "awaits_approval": any(problem.kind is Kind.APPROVAL for problem in status.problems),
+        "leaves": leaf_table(status.leaves),
+        "rounds": round_table(rounds),
+        "awaited": awaited_devices(session, context.fleet, rounds[0].number, AWAITED) if is_collecting else [],
+        "ladder_chart": ladder_chart(ladder) if uses_lower_rung else None,
+        "privacy": privacy_view(session, context.job),
+        "how_to_rate": how_to_rate(context),
+        **(_work(status) if status.progress else _versions(status, how_to_rate(context))),
+    }
 
 
-def _awaited(session: JobSession, number: int) -> Sequence[Any]:
-    """Some of the devices that have not answered, those that are offline first."""
-    rows = select(Device.id, Device.telemetry, *COLUMNS).join(Task, Task.device == Device.id)
-    open_ = Task.state.in_([TaskState.OFFERED, TaskState.UPLOADING])
-    found = rows.where(Task.round == number, open_).order_by(Device.status, Device.id).limit(AWAITED)
-    return session.execute(found).all()
+def _work(status: StatusView) -> Variables:
+    """For a pretrained job: its work in one sentence, and whatever else its rungs have to say."""
+    assert status.progress is not None
+    summary = outlook(status.progress) or status.activity
+    texts = [status.activity, *(rung.text for rung in status.rungs if rung.code is not Why.UNUSED)]
+    told = {"", summary, *status.progress.waits}
+    return {"work": summary, "rung_activities": [text for text in dict.fromkeys(texts) if text not in told]}
 
 
-def show(context: PageContext, view: View) -> None:
-    if not (view.devices.get("") or view.leaves or view.rounds):
-        _without_devices(context, view)
+def _versions(status: StatusView, advice: str) -> Variables:
+    """For a job that trains from scratch: the versions that devices run."""
+    if not status.running:
+        return {"versions": "No model yet", "version_notes": []}
+    accuracy = deployed.describe_accuracy(status.running)
+    notes = [f"{accuracy[0].upper()}{accuracy[1:]}."] if accuracy else ["Accuracy not measured yet.", advice]
+    if status.model_version > max(each.version for each in status.running):
+        notes.append(f"The newest version is {status.model_version}.")
+    return {"versions": deployed.describe_versions(status.running).capitalize(), "version_notes": notes}
+
+
+# --- what needs attention ---
+
+_FOR_JOB: Final = {
+    "resume": "Resume rounds",
+    "abort": "Abort round",
+    "name_classes": "Name the classes",
+    "cancel_change": "Cancel change",
+    "prune": "Remove old files",
+}
+_FOR_DEVICE: Final = {
+    "release": "Release",
+    "shut_out": "Quarantine",
+    "accept_labels": "Accept labels",
+    "approve": "Approve",
+    "log_of_device": "Show log",
+    "set_budget": "Change budget",
+    "set_training_budget": "Change training budget",
+}
+"""The labels of the actions that problems name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Remedy:
+    """A button for an action, or a link to the `url` of a page where that action is."""
+
+    label: str
+    action: str
+    target: str = ""
+    url: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Attention:
+    """A problem. `summary` has the parts of its sentence, each with the address of the device that it names, if any."""
+
+    problem: Problem
+    summary: Sequence[tuple[str, str]]
+    remedies: Sequence[Remedy]
+    command: str
+
+
+_ELSEWHERE: Final = {
+    Kind.ROLLOUT: ("Show updates", "agents", "/agents"),
+    Kind.OLD_AGENT: ("Update agents", "add_agent", "/agents"),
+    Kind.TOO_FEW: ("Add devices", "create_token", "/devices"),
+}
+"""Problems that are fixed on another page: the label, the action that determines the role, and the page."""
+
+
+def _with_remedies(visit: Visit, session: JobSession, problem: Problem) -> Attention:
+    has_other_way = problem.action or problem.leaf or problem.kind in _ELSEWHERE
+    remedies = list(_remedies(visit, session, problem))
+    return Attention(problem, list(_linked(visit, problem)), remedies, "" if has_other_way else problem.command)
+
+
+def _linked(visit: Visit, problem: Problem) -> Iterator[tuple[str, str]]:
+    rest = problem.summary
+    at_leaf = f"/leaves/{problem.leaf}" if problem.leaf else ""
+    names = () if problem.kind is Kind.APPROVAL else problem.devices[:NAMED]  # unapproved devices have no page
+    for name in names:
+        if found := re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", rest):
+            yield rest[: found.start()], ""
+            yield name, visit.url(f"{at_leaf}/devices/{name}")
+            rest = rest[found.end() :]
+    yield rest, ""
+
+
+def _remedies(visit: Visit, session: JobSession, problem: Problem) -> Iterator[Remedy]:
+    if problem.leaf:
+        yield Remedy(f"Go to {problem.leaf}", "status", url=visit.url(f"/leaves/{problem.leaf}/"))
         return
-    with heading("Overview", "" if view.progress else view.activity):
-        _offer_job(context, view)
-    with box("grid"):
-        attention.show_well(view.headline)
-        attention.show(context, view.attention)
-        if view.progress:
-            _models(view)
-            progress.show(view.progress, view.activity, view.ladder)
-        else:
-            _figures(view)
-        if any(rung.devices and rung.accuracy is not None for rung in view.ladder.rungs[1:]):
-            with card("Ladder", "accuracy against energy per picture", "w12 flush") as element:
-                element.key = "ladder"
-                ladder.chart(view.ladder)
-        if view.leaves:
-            show_leaves(view.leaves)
-        if view.privacy.private:
-            _privacy(view.privacy)
-        if view.progress:
-            with disclosure("Mistakes, gains and rounds", "w12"), box("grid"):
-                _details(view)
-        else:
-            _details(view)
-
-
-def _details(view: View) -> None:
-    if view.evaluation:
-        with card("How good is the model?"):
-            show_evaluation(view.evaluation)
-            link("All classes", f"/models?version={view.evaluation.version}", "small")
-    if view.gain:
-        show_gain(view.gain)
-    if view.rounds:
-        if not view.progress or view.awaited:
-            _current(view)
-        _latest(view.rounds)
-
-
-def _models(view: View) -> None:
-    with card("Accuracy"):
-        with box("models"):
-            for model in view.models:
-                _model(model)
-        if not view.models:
-            say("No model yet", "stat-value", "div")
-        elif view.evaluation and view.evaluation.accuracy is None:
-            say(view.evaluation.advice, "soft small gap", "p")
-        elif view.how_to_rate:
-            say(view.how_to_rate, "soft small gap", "p")
-
-
-def _model(model: RunningModel) -> None:
-    record = model.accuracy_record
-    with box(key=model.rung):
-        link(model_title(model), f"/models?version={model.version}", "stat-label")
-        say(record.figure if record else "Not measured yet", "stat-value", "div")
-        if record:
-            say(record.text.removeprefix(record.figure).strip(", "), "soft small", "div")
-            for caveat in () if record.has_small_classes else record.caveats:  # the card ends with that advice
-                say(caveat, "soft small", "div")
-        if model.fine_tuned_without:
-            say(f"Fine-tuned without the pictures of {some_of(model.fine_tuned_without)}", "soft small", "div")
-        link(plural(model.devices, "device"), f"/devices?precision={model.rung}", "small")
-
-
-def _offer_job(context: PageContext, view: View) -> None:
-    if context.may("add_job") and context.api.fleet.peers.is_alone:
-        offer(context, "add_job", "Add job", dialogs.add_job(view.groups))
-
-
-def _without_devices(context: PageContext, view: View) -> None:
-    with heading("Overview"):
-        _offer_job(context, view)
-    with box("stack"):
-        attention.show(context, view.attention)
-        if not any(problem.kind is Kind.APPROVAL for problem in view.attention.problems):
-            with empty("No devices yet", "Add your first device. It appears here as soon as it joins."):
-                offer_devices(context, view.groups)
-
-
-def _privacy(found: PrivacyView) -> None:
-    with card("Privacy", classes="w12"):
-        say(found.summary, tag="p")
-        for text in filter(None, (found.meaning, found.warning)):
-            say(text, tag="p")
-        say(f"This holds if: {' '.join(found.assumptions)}", "soft small", "p")
-
-
-def _figures(view: View) -> None:
-    online = view.devices.get("online", 0)
-    members = view.devices.get("", 0)
-    stat("Devices online", f"{online} of {members}", target="/devices")
-    if not view.running:
-        stat("Devices run", "No model yet", target="/models")
+    if len(problem.devices) > NAMED:
+        kind = "" if problem.kind is Kind.APPROVAL else problem.kind  # applicants have a table of their own
+        yield Remedy("Show devices", "devices", url=visit.url("/devices", problem=kind))
+    if problem.job not in {"", visit.api.context.name}:
+        yield Remedy(f"Go to {problem.job}", "status", url=visit.url("/", job=problem.job))
         return
-    accuracy = deployed.describe_accuracy(view.running)
-    notes = [f"{accuracy[0].upper()}{accuracy[1:]}."] if accuracy else ["Accuracy not measured yet.", view.how_to_rate]
-    if view.version > max(each.version for each in view.running):
-        notes.append(f"The newest version is {view.version}.")
-    stat("Devices run", deployed.describe_versions(view.running).capitalize(), " ".join(filter(None, notes)), "/models")
+    if problem.kind in _ELSEWHERE:
+        label, action, path = _ELSEWHERE[problem.kind]
+        yield Remedy(label, action, url=visit.url(path))
+    if problem.action in _FOR_JOB:
+        yield Remedy(_FOR_JOB[problem.action], problem.action)
+    elif problem.action in {"undo_fall", "accept_fall"}:
+        yield from _answers_to_fall(visit, session)
+    elif problem.action in _FOR_DEVICE and len(problem.devices) == 1:
+        yield Remedy(_FOR_DEVICE[problem.action], problem.action, problem.devices[0])
+    elif problem.action == "approve":
+        yield from (Remedy(f"Approve {name}", "approve", name) for name in problem.devices[:NAMED])
 
 
-def _current(view: View) -> None:
-    current = view.rounds[0]
-    with card(f"Round {current.number}") as element:
-        element.key = "current"
-        with box("row"):
-            show_state(current)
-            link("Details", f"/rounds/{current.number}", "small")
-        answer_bar(current, tall=True)
-        say(rounds.answers_in_words(current), "soft small gap", "p")
-        if view.awaited:
-            waits = sum(current.tasks.get(state, 0) for state in ("offered", "uploading"))
-            say(f"Waiting for {plural(waits, 'device')}", "soft small gap", "p")
-            with box("awaited"):
-                for each in view.awaited:
-                    with box(key=each.id):
-                        show_device(each.id, presence := presence_of(each))
-                        if presence.is_online:
-                            report = DeviceReport.view(each.telemetry)
-                            say(doing(report).replace("idle", "has not started"), "soft small")
-                if waits > len(view.awaited):
-                    link(f"and {waits - len(view.awaited)} more", f"/rounds/{current.number}", "small")
-
-
-def _latest(rows: Sequence[RoundView]) -> None:
-    began: Column[RoundView] = Column("Started", lambda row: when(row.opened_at), number=True)
-    with card("Latest rounds", classes="w12 flush"):
-        table(rows, [*rounds.STATES, began, rounds.NOTE])
-
-
-PAGE: Final = Page("/", "Overview", View, show)
+def _answers_to_fall(visit: Visit, session: JobSession) -> Iterator[Remedy]:
+    incident = current_incident(session, visit.api.context)
+    if incident is None:
+        return
+    if incident.can_undo:
+        yield Remedy(undo_label(incident), "undo_fall")
+    if incident.kind is not Kind.HARMFUL:
+        yield Remedy("Accept", "accept_fall")

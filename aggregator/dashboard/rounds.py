@@ -1,114 +1,108 @@
-"""Every round, newest first, and the buttons that pause, resume and abort them."""
+"""The Rounds page, and the page of one round: when each update arrived, and which were late, rejected or missed."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import ceil
 from typing import Final
 
-from sqlalchemy import func, select
-
-from bitfleet.aggregator.api.queries import Window
-from bitfleet.aggregator.api.queries.rounds import is_paused, round_views
-from bitfleet.aggregator.api.views.rounds import ROUTINE_ENDINGS, RoundView, round_kind, round_state
-from bitfleet.aggregator.dashboard import dialogs, words
-from bitfleet.aggregator.dashboard.forms import offer
-from bitfleet.aggregator.dashboard.frame import Page
-from bitfleet.aggregator.dashboard.live import PageContext
-from bitfleet.aggregator.dashboard.parts import (
-    Column,
-    badge,
-    bar,
-    box,
-    card,
-    empty,
-    heading,
-    link,
-    say,
-    show_more,
-    small,
-    table,
-    when,
-)
-from bitfleet.aggregator.rounds import MOVES
+from bitfleet.aggregator.api.queries import Window, rung_namer_at
+from bitfleet.aggregator.api.queries.devices import DeviceFilter, device_views
+from bitfleet.aggregator.api.queries.page import round_count, round_energy
+from bitfleet.aggregator.api.queries.rounds import round_controls, round_detail, round_views
+from bitfleet.aggregator.api.views.devices import DeviceView
+from bitfleet.aggregator.api.views.energy import PURPOSES, energy_sum
+from bitfleet.aggregator.api.views.rounds import RoundDetail, TaskView, round_table
+from bitfleet.aggregator.dashboard.models import read_trainings
+from bitfleet.aggregator.dashboard.rendering import Variables, Visit
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.rounds import ACCEPTING
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Round, RoundState
+from bitfleet.protocol.wire.messages import Status
 
-STEP: Final = 25
-
-
-class View:
-    """What the page shows."""
-
-    def __init__(self, session: JobSession, context: PageContext) -> None:
-        window = Window(context.shown(STEP))
-        self.rows = round_views(session, window, newest_first=True, job=context.api.context.job).rows
-        self.whole = session.scalar(select(func.count()).select_from(Round)) or 0
-        self.paused = is_paused(session)
+_ROUNDS: Final = 25
+_LANES: Final = 60
+"""The rows that are shown at first."""
+_TICKS: Final = 5
+_UNITS_S: Final = {"s": 1, "min": 60, "h": 3600}
+_STEPS: Final = (1, 2, 3, 5, 10, 15, 20, 30)
+_URGENCY: Final = ("refused", "uploading", "offered", "declined", "missed", "accepted")
+"""Order of the devices: first those that an operator may have to look at."""
 
 
-def show(context: PageContext, view: View) -> None:
-    with heading("Rounds", "Paused: no new round will start." if view.paused else ""):
-        if view.rows and RoundState.ABORTED in MOVES[RoundState(view.rows[0].state)]:
-            offer(context, "abort", "Abort round", dialogs.abort(), "danger")
-        if view.paused:
-            offer(context, "resume", "Resume rounds", dialogs.resume(), "main-one")
-        else:
-            offer(context, "pause", "Pause rounds", dialogs.pause())
-    if not view.rows:
-        empty("No rounds yet", "The first one opens when enough devices are online and ready to train.")
-        return
-    with card(classes="flush"):
-        table(view.rows, [*STATES, *COSTS, NOTE])
-        show_more(context.query, len(view.rows), STEP, view.whole)
+@dataclass(frozen=True, slots=True)
+class Lane:
+    """A device in the timeline of a round. Its bar ends at its answer, when it went offline, or else with the round."""
+
+    task: TaskView
+    length_s: float
+    is_lost: bool
 
 
-def show_state(row: RoundView) -> None:
-    badge("" if row.ending in ROUTINE_ENDINGS else row.state, round_state(row.state, row.ending))
+def read_rounds(visit: Visit, session: JobSession) -> Variables:
+    context = visit.api.context
+    rows = round_views(session, Window(visit.shown(_ROUNDS)), newest_first=True, job=context.job).rows
+    return {
+        "rounds": round_table(rows),
+        "step": _ROUNDS,
+        "whole": round_count(session),
+        "controls": round_controls(session, context),
+    }
 
 
-def took(row: RoundView) -> None:
-    if row.closed_at:
-        say(words.seconds(row.closed_at - row.opened_at))
-    else:
-        when(row.opened_at, "for")
+def read_round(visit: Visit, session: JobSession) -> Variables:
+    context = visit.api.context
+    text = visit.request.path_params["number"]
+    detail = round_detail(session, int(text), context.job) if text.isdecimal() and len(text) < 10 else None
+    if detail is None:
+        raise CommandRefused(Fault.NOT_FOUND, f"There is no round {text}.")
+    offers = sorted(detail.offers, key=_urgency)[: visit.shown(_LANES)]
+    names = [task.device for task in offers] if detail.state in ACCEPTING else []
+    devices = {each.id: each for each in device_views(session, context.fleet, only=DeviceFilter(ids=names)).rows}
+    energy = round_energy(session, detail.number)
+    is_under_way = detail.closed_at is None or (detail.ending == "paused" and not detail.is_carried_over)
+    trainings = [each for each in recent(session, context) if detail.number in each.rounds]
+    return {
+        "round": detail,
+        "can_abort": is_under_way and round_controls(session, context).can_abort,
+        "needed": context.job.quorum_of(len(detail.offers)),
+        "energy": [f"{name} {spent}" for purpose, name in PURPOSES.items() if (spent := energy_sum(energy, [purpose]))],
+        "offers": offers,
+        "late": detail.late[: visit.shown(_LANES)],
+        "step": _LANES,
+        "devices": devices,
+        "lanes": [_lane(task, devices, detail, visit.now) for task in offers],
+        **_time_axis(detail, visit.now),
+        **read_trainings(visit, trainings, rung_namer_at(session, context.job, detail.number)),
+    }
 
 
-def answers(row: RoundView) -> object:
-    """Show how the selected devices have answered."""
-    whole = sum(row.tasks.values())
-    if not whole:
-        return words.NOTHING
-    with box("answers"):
-        answer_bar(row)
-        say(f"{row.tasks.get('accepted', 0)} of {whole}", "small number")
-    return None
+def _urgency(task: TaskView) -> tuple[bool, int, float, str]:
+    """Sort suspicious updates first, then by state, then slowest first."""
+    return not task.doubt, _URGENCY.index(task.state), -(task.received_at or 0.0), task.device
 
 
-def answer_counts(row: RoundView) -> dict[str, int]:
-    """Count the offers by state, in display order."""
-    return {state: row.tasks[state] for state in words.ANSWERS if row.tasks.get(state)}
+def _lane(task: TaskView, devices: Mapping[str, DeviceView], detail: RoundDetail, now: float) -> Lane:
+    device = devices.get(task.device)
+    if device and device.status == Status.OFFLINE and not task.received_at:
+        return Lane(task, max(device.seen_at - detail.opened_at, 0.0), is_lost=True)
+    end = task.received_at or detail.closed_at or now
+    return Lane(task, max(end - detail.opened_at, 0.0), is_lost=False)
 
 
-def answers_in_words(row: RoundView) -> str:
-    return ", ".join(f"{count} {words.ANSWERS[state]}" for state, count in answer_counts(row).items())
+def _time_axis(detail: RoundDetail, now: float) -> Variables:
+    end = max([detail.closed_at or now, *(task.received_at or 0.0 for task in detail.offers)])
+    step, unit = _tick_step(max(end - detail.opened_at, 1.0))
+    axis_s = (_TICKS - 1) * step * _UNITS_S[unit]
+    return {
+        "axis_s": axis_s,
+        "ticks": [f"{step * tick} {unit}" for tick in range(_TICKS)],
+        "deadline": (detail.deadline_at - detail.opened_at) / axis_s,
+    }
 
 
-def answer_bar(row: RoundView, *, tall: bool = False) -> None:
-    """Draw the share of the selected devices whose answer was accepted."""
-    whole = sum(row.tasks.values()) or 1
-    bar([(row.tasks.get("accepted", 0) / whole, "good")], tall=tall, label=answers_in_words(row))
-
-
-STATES: Final[Sequence[Column[RoundView]]] = (
-    Column("Round", lambda row: link(f"Round {row.number}", f"/rounds/{row.number}")),
-    Column("Kind", lambda row: round_kind(row.kind)),
-    Column("State", show_state),
-    Column("Updates", answers, wide=True),
-)
-COSTS: Final[Sequence[Column[RoundView]]] = (
-    Column("Started", lambda row: when(row.opened_at, "at"), number=True),
-    Column("Duration", took, number=True),
-    Column(
-        "Sent by devices", lambda row: words.size(row.update_bytes) if row.update_bytes else words.NOTHING, number=True
-    ),
-)
-NOTE: Final[Column[RoundView]] = Column("Note", lambda row: small(row.summary), wide=True)
-PAGE: Final = Page("/rounds", "Rounds", View, show)
+def _tick_step(span_s: float) -> tuple[int, str]:
+    """Return the smallest round tick interval that lets the axis cover a span, and its unit."""
+    least_s = span_s / (_TICKS - 1)
+    steps = ((step, unit) for unit in ("s", "min") for step in _STEPS if step * _UNITS_S[unit] >= least_s)
+    return next(steps, (ceil(least_s / _UNITS_S["h"]), "h"))

@@ -1,4 +1,4 @@
-"""Browser sessions. A browser sends its token once and receives an HttpOnly, SameSite cookie.
+"""Signing in and out. A browser sends its token once and receives an HttpOnly, SameSite cookie.
 
 A session stores the user's identity but not their role, which is read from the database for every page and action. The
 database stores digests of the cookies, so restarting the aggregator signs nobody out.
@@ -9,18 +9,25 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from hashlib import sha256
-from typing import Final
+from http import HTTPStatus
+from typing import Annotated, Final
 
+from fastapi import APIRouter, Form, Request, Response
+from fastapi.responses import JSONResponse, RedirectResponse
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.requests import HTTPConnection
 
-from bitfleet.aggregator.api.auth import sent_by_root
+from bitfleet.aggregator.api import problems
+from bitfleet.aggregator.api.auth import Bearer, sent_by_root
+from bitfleet.aggregator.api.client import API, SIGN_IN_CODES
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.users import digest_of
-from bitfleet.aggregator.dashboard.ingress import visit_of
-from bitfleet.aggregator.errors import Busy, CommandRefused, Fault
-from bitfleet.aggregator.roles import ANONYMOUS, Actor, least
+from bitfleet.aggregator.api.users import TooManyWrongTokens, digest_of
+from bitfleet.aggregator.dashboard.proxies import home_assistant_of
+from bitfleet.aggregator.dashboard.rendering import Visit
+from bitfleet.aggregator.errors import Busy
+from bitfleet.aggregator.roles import ANONYMOUS, Actor
 from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.state_dir import ADMIN_TOKEN
 
 LIVES_S: Final = 12 * 3600
 """A working day."""
@@ -118,8 +125,8 @@ class Sessions:
 
     def actor(self, connection: HTTPConnection) -> Actor:
         """Return the user signed in here, at the root or in Home Assistant, with their current role, or ANONYMOUS."""
-        if visit := visit_of(connection):
-            return visit.actor
+        if forwarded := home_assistant_of(connection):
+            return forwarded.actor
         if visitor := sent_by_root(connection):
             return visitor if self._api.fleet.peers.vouches_for(visitor) else ANONYMOUS
         session = self._known.get(self._key_of(connection))
@@ -127,19 +134,77 @@ class Sessions:
             return ANONYMOUS
         return self._api.holder(bytes.fromhex(session.token))
 
-    def authorized(self, connection: HTTPConnection, route: str) -> Actor:
-        """Return the user who is signed in now. Raises CommandRefused unless they may use this route of the API."""
-        actor = self.actor(connection)
-        needed = least(route)
-        if actor is ANONYMOUS:
-            raise CommandRefused(Fault.FORBIDDEN, "you are no longer signed in: sign in again")
-        if not actor.may(needed):
-            raise CommandRefused(Fault.FORBIDDEN, actor.refusal(needed))
-        return actor
-
     def _key_of(self, connection: HTTPConnection) -> str:
         return _key(connection.cookies.get(self.cookie, ""))
 
 
 def _key(cookie: str) -> str:
     return sha256(cookie.encode()).hexdigest()
+
+
+def sign_in_routes(sessions: Sessions) -> APIRouter:
+    router = APIRouter(include_in_schema=False)
+
+    @router.post(f"{API}{SIGN_IN_CODES}")
+    def create_code(request: Request, authorization: Bearer = "") -> Response:
+        try:
+            code = sessions.new_code(authorization.partition(" ")[2].strip(), _address(request))
+        except TooManyWrongTokens as error:
+            return problems.problem(HTTPStatus.TOO_MANY_REQUESTS, str(error))
+        return JSONResponse({"code": code}) if code else problems.problem(HTTPStatus.UNAUTHORIZED, "expected a token")
+
+    @router.get("/login")
+    def login(request: Request, next: str = "/", code: str = "") -> Response:  # noqa: A002 (name of the parameter)
+        if not code:
+            return _login_page(request, next)
+        if cookie := sessions.begin_by_code(code, _address(request)):
+            return _signed_in(sessions, request, cookie, next)
+        if sessions.actor(request) is not ANONYMOUS:
+            return RedirectResponse(_local_path(next), HTTPStatus.SEE_OTHER)
+        return _login_page(request, next, "This link has expired, or was used before.", HTTPStatus.FORBIDDEN)
+
+    @router.post("/login")
+    def sign_in(request: Request, token: Annotated[str, Form()] = "", next: Annotated[str, Form()] = "/") -> Response:  # noqa: A002
+        try:
+            cookie = sessions.begin(token, _address(request))
+        except TooManyWrongTokens as error:
+            answer = _login_page(request, next, f"Invalid token; {error}.", HTTPStatus.TOO_MANY_REQUESTS)
+            answer.headers["Retry-After"] = str(error.wait_s)
+            return answer
+        if cookie is None:
+            return _login_page(request, next, "Invalid token.", HTTPStatus.FORBIDDEN)
+        return _signed_in(sessions, request, cookie, next)
+
+    @router.post("/logout")
+    def sign_out(request: Request) -> Response:
+        visit = Visit.of(request)
+        sessions.end(request)
+        if visit.actor is not ANONYMOUS:
+            visit.api.record("sign_out")
+        answer = RedirectResponse("/", HTTPStatus.SEE_OTHER)
+        answer.delete_cookie(sessions.cookie)
+        return answer
+
+    return router
+
+
+def _signed_in(sessions: Sessions, request: Request, cookie: str, target: str) -> Response:
+    sessions.end(request)  # end the old session, or signing out later would leave it open
+    answer = RedirectResponse(_local_path(target), HTTPStatus.SEE_OTHER)
+    secure = request.url.scheme == "https"
+    answer.set_cookie(sessions.cookie, cookie, max_age=LIVES_S, httponly=True, samesite="strict", secure=secure)
+    return answer
+
+
+def _address(request: Request) -> str:
+    return request.client.host if request.client else ""
+
+
+def _local_path(target: str) -> str:
+    """The path if it is on this site, else `/`: signing in must not redirect to another site."""
+    return target if target.startswith("/") and not target.startswith(("//", "/\\")) else "/"
+
+
+def _login_page(request: Request, target: str, refusal: str = "", status: int = HTTPStatus.OK) -> Response:
+    """A plain form, which needs no scripts and suits password managers. It redirects to `target`."""
+    return Visit.of(request).render("login.html", {"target": target, "refusal": refusal, "file": ADMIN_TOKEN}, status)

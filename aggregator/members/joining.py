@@ -309,6 +309,11 @@ def revoke_token(fleet: FleetContext, name: str) -> None:
         session.delete(row)
 
 
+def stored_token(session: JobSession, token: str) -> Token | None:
+    """Find the row of a token that `create_token` has returned. None if it was revoked."""
+    return session.get(Token, _digest(split_token(token)[0]))
+
+
 def token_name(row: Token) -> str:
     return row.digest.hex()[:NAME_DIGITS]
 

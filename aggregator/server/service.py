@@ -2,7 +2,6 @@
 
 import gc
 import logging
-import os
 import re
 import sys
 import time
@@ -12,7 +11,6 @@ from concurrent.futures import wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from queue import Queue
 from threading import Lock
 from typing import Any, Final
@@ -210,7 +208,7 @@ def open_service(  # noqa: PLR0915
         stack.enter_context(notifying(fleet, config.notify, config.state_dir))
         app = build_app(api)
         if config.page:
-            add_page(app, api, config.state_dir)
+            add_page(app, api)
         http = stack.enter_context(serve_http(app, config.http_host, http_port, keyring, listener))
         if config.announce and not config.loopback_only:
             stack.enter_context(announcing(key, "https" if keyring else "http", listener.getsockname()[0], http_port))
@@ -284,12 +282,11 @@ def _free_ports(config: Config, last: Endpoint | None) -> tuple[int, int]:
     return http_port, broker_port
 
 
-def add_page(app: FastAPI, api: ApiContext, folder: Path) -> None:
-    os.environ.setdefault("NICEGUI_STORAGE_PATH", str(folder / "page"))  # read when it is imported
+def add_page(app: FastAPI, api: ApiContext) -> None:
     with importing():
-        from bitfleet.aggregator import dashboard  # noqa: PLC0415 (takes 0.4 s and 16 MB, and only the page needs it)
+        from bitfleet.aggregator.dashboard.app import install  # noqa: PLC0415 (only the page needs Jinja)
 
-    dashboard.install(app, api)
+    install(app, api)
 
 
 def broker_address(config: Config, broker: BrokerUrl) -> Callable[[str], str]:

@@ -210,13 +210,17 @@ class Feed:
             with self._lock:
                 self._listeners.discard(listener)
 
+    @property
+    def newest_id(self) -> str:
+        return self._kept[-1].id if self._kept else f"{self._boot}-0"
+
     def _since(self, after: str) -> list[NumberedChange]:
         """Changes after the one with id `after`; `reset` if that one is no longer kept, `hello` without an id."""
         kept = list(self._kept)
         place = next((index for index, item in enumerate(kept) if item.id == after), None)
         if place is not None:
             return kept[place + 1 :]
-        newest = kept[-1].id if kept else f"{self._boot}-0"
+        newest = self.newest_id
         return [] if after == newest else [NumberedChange(newest, Change(RESET if after else HELLO, {}))]
 
     def close(self) -> None:

@@ -131,11 +131,10 @@ print(scipy.optimize.milp([1], integrality=[1]).success, apprise.Apprise().add("
 """
     python = replace(aggregator, config=aggregator.config | {"Entrypoint": ["python3", "-c"]})
     assert ended(Container(python, [program])) == (0, "True True binary\n")
-    source = "".join(path.read_text() for path in (ROOT / "aggregator/dashboard").rglob("*.py"))
-    scripts = aggregator.root.glob("usr/local/lib/python3*/dist-packages/nicegui/elements/*/dist")
-    used = [folder for folder in scripts if re.search(rf"\bui\.{folder.parent.name}\b", source)]
-    assert used
-    assert [folder for folder in used if not any(folder.iterdir())] == []
+    (page,) = aggregator.root.glob("usr/local/lib/python3*/dist-packages/bitfleet/aggregator/dashboard")
+    source = ROOT / "aggregator/dashboard"
+    files = [path.relative_to(source) for name in ("static", "templates") for path in (source / name).rglob("*")]
+    assert [file for file in files if not (page / file).exists()] == []
 
 
 def test_compose_accepts_our_files(compose: Image):
@@ -287,7 +286,6 @@ def use_the_page(url: str) -> str:
         for name in ("Rounds", "Models", "Energy", "Agents", "Log", "Devices"):
             frame.get_by_role("navigation", name="Pages").get_by_role("link", name=name).click()
             expect(frame.get_by_role("heading", name=name, level=1)).to_be_visible()
-        page.frames[1].wait_for_function("window.did_handshake")
         frame.get_by_role("button", name="Add devices").first.click()
         expect(frame.get_by_role("dialog").locator("[autofocus]")).to_be_focused()
         page.keyboard.press("Enter")

@@ -14,14 +14,12 @@ import pytest
 import urllib3
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
-from nicegui import ui
-from nicegui.client import Client as Browser
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import BaseModel
-from starlette.requests import Request
 from support.commands.in_process import app
 from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of
 from support.fleets.fleet import JOB, TOPICS, Fleet, ScriptedDevice
+from support.fleets.web_page import Html, PageUser, page_app
 from support.inputs.foreign import TEXTS, is_harmless, is_shown, own_colours_removed
 from typer.testing import CliRunner
 
@@ -29,10 +27,7 @@ from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.api.client import Client
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.views import changes, members, models
-from bitfleet.aggregator.dashboard.install import PAGES
-from bitfleet.aggregator.dashboard.live import PageContext
-from bitfleet.aggregator.dashboard.sessions import Sessions
-from bitfleet.aggregator.dashboard.virtual_dom import Branch, drawn
+from bitfleet.aggregator.dashboard.app import PAGES
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.members.rollout_plan import RolloutPlan
 from bitfleet.aggregator.server import logs
@@ -145,22 +140,10 @@ class Place:
         assert ran.exit_code == 0, ran.output
         return ran.output
 
-    def page(self, page: Any) -> list[Any]:
-        """The elements of a page as an administrator sees it."""
-        sessions = Sessions(self.api)
-        cookie = f"{sessions.cookie}={sessions.begin(TOKEN, '127.0.0.1')}".encode()
-        scope = {
-            "type": "http",
-            "method": "GET",
-            "path": page.path,
-            "headers": [(b"cookie", cookie)],
-            "query_string": b"",
-        }
-        request = Request({**scope, "path_params": {"name": "pi-0", "number": "1"}})
-        browser = Browser(ui.page("/"), request=request)
-        visit = PageContext(self.api, request, browser, sessions, sessions.actor(request))
-        Branch(browser.content).show(drawn(lambda: page.show(visit, visit.reading(page.read))))
-        return list(browser.elements.values())
+    def pages(self) -> list[Html]:
+        """Every page as an administrator sees it."""
+        user = PageUser(page_app(self.api))
+        return [user.read(page.path.format(name="pi-0", number=1)) for page in PAGES]
 
 
 def _of(said: Mapping[str, str], kind: str) -> dict[str, str]:
@@ -249,9 +232,7 @@ def test_what_devices_and_operators_write_is_text_everywhere(place: Place, said:
     answered = [text for path in ANSWERS for text in _texts(http.get(path))]
     assert [name for name, text in said.items() if not any(text in one for one in answered)] == []
 
-    seen = [element for page in PAGES for element in place.page(page)]
-    assert not [element for element in seen if "innerHTML" in element.props]
-    drawn = [element.text for element in seen if hasattr(element, "text")]
+    drawn = [page.text for page in place.pages()]
     assert all(is_harmless(text) for text in drawn)
     assert any(is_shown(said["QuarantineRequest.reason"], text) for text in drawn)
     assert any(is_shown(CLASS, text) for text in drawn)

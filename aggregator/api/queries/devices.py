@@ -103,6 +103,10 @@ def _conditions(only: DeviceFilter) -> list[ColumnElement[bool]]:
     return conditions
 
 
+def device_ids(session: JobSession, only: DeviceFilter) -> Sequence[str]:
+    return session.scalars(select(Device.id).where(*_conditions(only)).order_by(Device.id)).all()
+
+
 def device_count(session: JobSession, only: DeviceFilter) -> int:
     return session.scalar(select(func.count()).select_from(Device).where(*_conditions(only))) or 0
 

@@ -46,10 +46,13 @@ _NOTABLE: Final = 10
 """How many devices a brief status lists for each reason."""
 
 
-def status_view(session: JobSession, context: JobContext, broker: str, *, is_brief: bool = False) -> StatusView:
+def status_view(
+    session: JobSession, context: JobContext, broker: str, *, is_brief: bool = False, has_devices: bool = True
+) -> StatusView:
     """Return the state of a job. The broker's login is omitted, because it is for members only.
 
     The status of a large fleet `is_brief` if it lists only notable devices, and the problems of the last health check.
+    The page lists no devices with it, which saves the most time.
     """
     row = newest_round(session)
     here = device_counts(session)
@@ -58,7 +61,8 @@ def status_view(session: JobSession, context: JobContext, broker: str, *, is_bri
     at_leaves = leaf_devices(context.fleet, context.name)
     judged = evaluation.newest(session, context)
     problems = (health.recent if is_brief else health.current)(session, context.fleet)
-    live = live_views(session, context, _notable(session, context, problems) if is_brief else None)
+    notable = _notable(session, context, problems) if is_brief else None
+    live = live_views(session, context, notable) if has_devices else []
     running = deployed.in_fleet(session, context)
     work = progress_view(session, context) if context.job.rungs else None
     devices = here.get("", 0) + at_leaves.total() - at_leaves["revoked"]

@@ -64,9 +64,9 @@ def _inside_home_assistant(
 ) -> Iterator[None]:
     """Serve the page to the supervisor, which speaks no TLS, and publish the entities."""
     app = build_app(service.api)
-    add_page(app, service.api, STATE)
+    add_page(app, service.api)
     from bitfleet.aggregator.commands.home_assistant_app.people import People
-    from bitfleet.aggregator.dashboard.ingress import Ingress
+    from bitfleet.aggregator.dashboard.proxies import Ingress
 
     scheme = service.endpoint.http.partition(":")[0]
     for_devices = f"{scheme}://{_host(supervisor)}:{supervisor.published_port(HTTP_PORT)}"

@@ -10,7 +10,7 @@ import logging
 from pathlib import Path
 
 from bitfleet.aggregator.commands.home_assistant_app.options import Options
-from bitfleet.aggregator.dashboard.ingress import User
+from bitfleet.aggregator.dashboard.proxies import User
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.roles import Role
 from bitfleet.common.files.writing import write_atomic

@@ -90,7 +90,7 @@ def main() -> None:
     else:
         watched = [each for each in read(arguments.json) if each.name.startswith("online.")]
     figures = [*watched, *limited(_redrawn(arguments, scratch()), arguments)]
-    finish(arguments, figures, ("nicegui", "sqlalchemy", "playwright"))
+    finish(arguments, figures, ("jinja2", "sqlalchemy", "playwright"))
 
 
 @contextmanager

@@ -30,7 +30,7 @@ PRELOADED: Final = (
     "bitfleet.commands.with_model",
     "bitfleet.provisioning.flash.download",
     "bitfleet.learning",
-    "bitfleet.aggregator.dashboard",
+    "bitfleet.aggregator.dashboard.app",
     "bitfleet.aggregator.transport.mqtt.embedded",
     "bitfleet.aggregator.server.service",
     "bitfleet.edge.inference.classifier.feature_tasks",

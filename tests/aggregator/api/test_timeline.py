@@ -9,7 +9,7 @@ from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
 from bitfleet.aggregator.api.control import device_changes, fleet_commands
 from bitfleet.aggregator.api.queries.audit import accuracy_by_rung, job_events
-from bitfleet.aggregator.dashboard.device import pace_of
+from bitfleet.aggregator.api.queries.page import pace_of
 from bitfleet.aggregator.roles import LOCAL
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.protocol.wire.messages import Answers, Status

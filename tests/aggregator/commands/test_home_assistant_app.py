@@ -22,7 +22,7 @@ from bitfleet.aggregator.commands.home_assistant_app.options import Options
 from bitfleet.aggregator.commands.home_assistant_app.people import People
 from bitfleet.aggregator.commands.home_assistant_app.supervisor import Supervisor, SupervisorError
 from bitfleet.aggregator.config import load
-from bitfleet.aggregator.dashboard.ingress import Ingress, User, url_for_devices, visit_of
+from bitfleet.aggregator.dashboard.proxies import Ingress, User, home_assistant_of, url_for_devices
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.roles import GIVEN, Role
 from bitfleet.aggregator.server.service import broker_address
@@ -58,7 +58,8 @@ def test_missing_options_are_explained(tmp_path: Path):
 
 def test_only_the_supervisor_says_who_is_signed_in(tmp_path: Path):
     def who(request):
-        return JSONResponse([visit_of(request).actor.name, visit_of(request).actor.role, url_for_devices(request)])
+        actor = home_assistant_of(request).actor
+        return JSONResponse([actor.name, actor.role, url_for_devices(request)])
 
     def visit(address: str, user: str):
         client = TestClient(

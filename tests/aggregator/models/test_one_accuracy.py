@@ -6,19 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from starlette.requests import Request
 from support.fleets.api_contexts import TOKEN, api_context_of, client_of, run_command
+from support.fleets.web_page import PageUser, page_app
 from support.inputs.foreign_networks import write_network
 
 import bitfleet
 from bitfleet.aggregator import config
 from bitfleet.aggregator.api.control import device_changes, fleet_commands
-from bitfleet.aggregator.dashboard import device as device_page
-from bitfleet.aggregator.dashboard import models as models_page
-from bitfleet.aggregator.dashboard import overview
-from bitfleet.aggregator.dashboard.live import PageContext
-from bitfleet.aggregator.dashboard.sessions import Sessions
-from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.server.hold_out import load_hold_out
 from bitfleet.aggregator.server.home_assistant import state_of
 from bitfleet.aggregator.server.metrics import Metrics
@@ -90,18 +84,8 @@ class Fleet:
         self.context.has_exports = False
         self.settle()
 
-    def page(self, module, name: str) -> str:
-        scope = {"type": "http", "headers": [], "path": "/", "query_string": b"", "path_params": {"name": name}}
-        sessions = Sessions(self.api)
-        request = Request(scope)
-        visit = PageContext(self.api, request, None, sessions, sessions.actor(request))
-        with self.context.store.reading() as session:
-            view = module.PAGE.read(session, visit)
-        return " ".join(texts(drawn(lambda: module.PAGE.show(visit, view))))
-
-
-def texts(nodes) -> list[str]:
-    return [text for node in nodes for text in (node.text, *texts(node.children)) if text]
+    def page(self, path: str) -> str:
+        return PageUser(page_app(self.api)).read(path).text
 
 
 def agreed(fleet: Fleet, http, name: str) -> dict:
@@ -125,7 +109,7 @@ def agreed(fleet: Fleet, http, name: str) -> dict:
     run_command(http, "export", "--out", str(out), *state)
     screens = [run_command(http, *command) for command in (["status"], ["explain", name], ["model", "list"])]
     assert all(f"ResNet18 {NAMES[rung]}" in screen for screen in screens[:2])
-    screens += [fleet.page(module, name) for module in (overview, models_page, device_page)]
+    screens += [fleet.page(path) for path in ("/", "/models", f"/devices/{name}")]
     screens.append(http.get(f"/api/v1/export/{NAMES[rung]}/card").text)
     for screen in screens:
         assert record["text"] in screen
@@ -211,5 +195,5 @@ def test_a_device_is_shown_its_own_accuracy_and_without_labels_none(fleet: Fleet
         right = sum(each.pictures for each in porch.info.answers if each.label == each.answer)
         assert [state_of(session, each, 0.0)["accuracy"] for each in (porch, shed)] == [100 * right / 40, None]
     for name, said in (("porch", "on other days here; the fleet's is"), ("shed", "not known on this device")):
-        for screen in (run_command(http, "explain", name), fleet.page(device_page, name)):
+        for screen in (run_command(http, "explain", name), fleet.page(f"/devices/{name}")):
             assert said in screen

@@ -6,6 +6,7 @@ import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
+from support.fleets.web_page import drawn
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.api.control import device_changes
@@ -13,8 +14,6 @@ from bitfleet.aggregator.api.queries.devices import device_detail, live_views
 from bitfleet.aggregator.api.queries.energy import account_views
 from bitfleet.aggregator.api.queries.state_folder import limit_warnings
 from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetBudget
-from bitfleet.aggregator.dashboard import energy
-from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.health import Kind, Problem, Severity
 from bitfleet.aggregator.health.differences import GRACE_S
 from bitfleet.aggregator.planner import budgets
@@ -345,6 +344,4 @@ def test_the_energy_page_shows_only_what_counts_against_a_budget(
 ) -> None:
     set_budget(ladder, budget)
     report(ladder, used_j, 50, DAY_S, account=Spending(60, idle_mj=9e6))
-    with ladder.fleet.context.store.reading() as session:
-        (account,) = account_views(session, [session.get_one(Device, "a")], ladder.fleet.clock.wall())
-    assert text in str(drawn(lambda: energy._used(account)))
+    assert text in drawn(ladder.fleet, "/energy").text

@@ -3,12 +3,11 @@
 import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.web_page import drawn
 
 from bitfleet.aggregator.api.queries.devices import live_views
-from bitfleet.aggregator.api.queries.ladder import ladder_view, progress_view
+from bitfleet.aggregator.api.queries.ladder import progress_view
 from bitfleet.aggregator.api.views.devices import doing
-from bitfleet.aggregator.dashboard import progress as now_card
-from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.planner.runs import usual_passes
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
@@ -66,10 +65,9 @@ def test_if_all_are_poor_they_save_up_and_the_pause_is_shown(open_fleet: Opener)
     fleet.devices["a"].send(TOPICS.device("a", "tele"), paused)
     with fleet.context.store.reading() as session:
         now = progress_view(session, fleet.context)
-        rungs = ladder_view(session, fleet.job)
         live = live_views(session, fleet.context)
     assert now.left_s is None
-    assert f"a is at 47% of this step: {SAVING_ENERGY}" in str(drawn(lambda: now_card.show(now, "", rungs)))
+    assert f"a is at 47% of this step: {SAVING_ENERGY}" in drawn(fleet, "/").text
     assert doing(live[0]) == "paused for energy"
 
 

@@ -65,7 +65,7 @@ def config_of(folder: Path, kind: str = "embedded", **changes: Any) -> Config:
         "broker": kind,
         "broker_port": 0,
         "keep_free_mb": 0,  # disks here may be small
-        "page": False,  # NiceGUI allows one application per process; see tests/aggregator/dashboard
+        "page": False,
         "job": job | changes.pop("job", {}),
         **changes,
     }

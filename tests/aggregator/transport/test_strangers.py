@@ -1,6 +1,5 @@
 """What a program on the aggregator's machine gets from a default fleet without a token or a login."""
 
-import json
 import re
 import socket
 from collections.abc import Iterator
@@ -12,9 +11,8 @@ import pytest
 from support.fleets.real_fleet import config_of, running, token_of
 from support.fleets.wire_device import WireDevice
 from support.servers.programs import needs_mosquitto
-from websockets.sync.client import connect
 
-from bitfleet.aggregator.dashboard.install import PAGES
+from bitfleet.aggregator.dashboard.app import ACTIONS, PAGES
 from bitfleet.aggregator.transport.mqtt.broker import CONNACK, MQTT_311, BrokerUrl, connect_packet
 from bitfleet.protocol.wire.ladder import SIGNATURE_HEADER
 from bitfleet.protocol.wire.topics import Topics
@@ -64,20 +62,13 @@ def check_the_page(stranger: httpx.Client) -> None:
     for page in PAGES:
         answer = stranger.get(filled(page.path))
         assert (answer.headers["location"].partition("?")[0], answer.content) == ("/login", b""), page.path
-    assert stranger.get("/job/main").status_code == stranger.get("/job/unknown").status_code
+    assert stranger.get("/?job=main").status_code == stranger.get("/?job=unknown").status_code
+    for path in (*(f"/actions/{action.name}" for action in ACTIONS), "/dialogs/guessed"):
+        answer = stranger.post(path, data={"target": DEVICE})
+        assert (answer.status_code, DEVICE in answer.text) == (401, False), path
     assert stranger.get("/leaves/north/").status_code == 401
     assert stranger.post("/api/v1/sign-in-codes").status_code == 401
     assert stranger.post("/agents/files").status_code in {401, 403}
-
-
-def check_the_websocket(url: str) -> None:
-    """It serves only pages that were opened, by the random id in their HTML."""
-    with connect(f"{url.replace('http', 'ws')}/_nicegui_ws/socket.io/?EIO=4&transport=websocket", proxy=None) as stream:
-        stream.recv(60)
-        stream.send("40")
-        stream.recv(60)
-        stream.send("421" + json.dumps(["handshake", {"client_id": "guessed", "tab_id": "1", "document_id": "1"}]))
-        assert stream.recv(60) == "431[false]"
 
 
 def subscribe_to_everything(broker: BrokerUrl) -> bytes:
@@ -107,5 +98,4 @@ def test_only_the_listed_routes_and_no_topic_answer_a_stranger(tmp_path: Path, k
             assert statuses["GET /metrics"] == statuses["GET /api/v1/events"] == 401
             check_the_page(stranger)
             assert str(tmp_path) not in stranger.get("/login").text
-        check_the_websocket(service.endpoint.http)
         assert subscribe_to_everything(BrokerUrl.parse(service.endpoint.broker)) == NOT_AUTHORIZED

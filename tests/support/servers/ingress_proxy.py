@@ -9,21 +9,15 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from aiohttp import ClientSession, DummyCookieJar, TCPConnector, WSMsgType, web
+from aiohttp import ClientSession, DummyCookieJar, TCPConnector, web
 from yarl import URL
 
 PATH = "/api/hassio_ingress/kq3_Zx-9TtA"
-NOT_PASSED_ON = ("content-length", "content-encoding", "transfer-encoding", "sec-websocket-", "x-remote-user-")
+NOT_PASSED_ON = ("content-length", "content-encoding", "transfer-encoding", "x-remote-user-")
 
 
 def _passed_on(headers) -> dict[str, str]:
     return {name: value for name, value in headers.items() if not name.lower().startswith(NOT_PASSED_ON)}
-
-
-async def _copy(source, sink) -> None:
-    async for message in source:
-        await (sink.send_str if message.type is WSMsgType.TEXT else sink.send_bytes)(message.data)
-    await sink.close()
 
 
 def _application(session: ClientSession, app: str) -> web.Application:
@@ -43,12 +37,6 @@ def _application(session: ClientSession, app: str) -> web.Application:
             "X-Forwarded-Proto": "http",
         }
         url = URL(app + request.raw_path.removeprefix(PATH), encoded=True)
-        if request.headers.get("Upgrade", "").lower() == "websocket":
-            browser = web.WebSocketResponse()
-            await browser.prepare(request)
-            async with session.ws_connect(url, headers=headers) as server:
-                await asyncio.gather(_copy(browser, server), _copy(server, browser), return_exceptions=True)
-            return browser
         body = await request.read()
         async with session.request(request.method, url, headers=headers, data=body, allow_redirects=False) as answer:
             return web.Response(status=answer.status, headers=_passed_on(answer.headers), body=await answer.read())

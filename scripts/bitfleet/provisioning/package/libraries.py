@@ -134,18 +134,11 @@ UNUSED: Final = (
     "onnxruntime/transformers",
     "onnxruntime/capi/libonnxruntime.so*",
     *(f"**/*.{suffix}" for suffix in ("a", "c", "cc", "h", "pxd", "pyi", "pyx")),
-    "nicegui/**/*.map",
-    *(
-        f"nicegui/elements/{name}/dist/*"  # NiceGUI needs the folders
-        for name in ("aggrid", "codemirror", "json_editor", "leaflet", "mermaid", "plotly", "scene", "xterm")
-    ),
     "hf_xet*",  # the image downloads pretrained networks over plain HTTPS
     "onnx/backend",
     "scipy/io",
     "scipy/signal",
     "scipy/stats",
-    "httptools*",  # the aggregator chooses h11 and asyncio
-    "uvloop*",
 )
 """Files that bitfleet never loads."""
 

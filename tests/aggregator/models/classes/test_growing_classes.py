@@ -11,12 +11,10 @@ from sqlalchemy import event
 from support.commands.in_process import app
 from support.fleets.api_contexts import ADMIN, TOKEN, WITHOUT_TLS, api_context_of, served
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
+from support.fleets.web_page import administrator
 from typer.testing import CliRunner
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api.queries.models import classes_view
-from bitfleet.aggregator.dashboard import attention
-from bitfleet.aggregator.dashboard.forms import Question
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.jobs.job import Job
@@ -327,17 +325,13 @@ def test_a_person_decides_at_a_terminal(growing: Fleet, tmp_path: Path) -> None:
 
 def test_a_person_decides_on_the_page(growing: Fleet) -> None:
     joined(growing, {"a": ("Flower", "Tree"), "b": ("Flowers", "Bushes"), "c": ("bush", "trees")})
-    api = api_context_of(growing)
-
-    def asked() -> Question:
-        with growing.context.store.reading() as session:
-            return attention.similar_classes(classes_view(session, growing.context).doubts)
-
-    first = {each.label: each.name for each in asked().fields}
-    assert first.keys() == {"Flowers, on b", "trees, on c", "bush, on c"}
-    asked().act(api, {first["Flowers, on b"]: "same", first["trees, on c"]: "", first["bush, on c"]: "new"})
+    user = administrator(growing)
+    form = user.open("name_classes")
+    assert len(form.values) == 3
+    assert all(label in form.html.text for label in ("Flowers, on b", "trees, on c", "bush, on c"))
+    form.submit(**{b"Flowers".hex(): "same", b"trees".hex(): "", b"bush".hex(): "new"})
     assert list(list_of(growing).classes.values()) == ["Bushes", "Flower", "Tree", "bush"]
-    assert [each.label for each in asked().fields] == ["trees, on c"]
+    assert list(user.open("name_classes").values) == [b"trees".hex()]
 
 
 def test_the_list_of_problems_says_what_a_model_waits_for(growing: Fleet) -> None:

@@ -9,15 +9,12 @@ from rich.console import Console
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
+from support.fleets.web_page import drawn
 
 from bitfleet.aggregator.api.queries.devices import device_detail
 from bitfleet.aggregator.api.queries.ladder import ladder_view, progress_view
 from bitfleet.aggregator.api.views.fleet import Progress
 from bitfleet.aggregator.commands.devices import explanation
-from bitfleet.aggregator.dashboard import charts
-from bitfleet.aggregator.dashboard import device as device_page
-from bitfleet.aggregator.dashboard.ladder import chart
-from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.models.export_set import Selection, collect_files
 from bitfleet.aggregator.planner.accuracy import Rating
@@ -224,29 +221,21 @@ def test_a_lower_rung_learns_a_new_class(ladder: Ladder) -> None:
 def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: Ladder) -> None:
     ladder.budget("a", 60)
     ladder.rest()
-    with ladder.fleet.context.store.reading() as session:
-        (box,) = drawn(lambda: chart(ladder_view(session, ladder.fleet.job)))
-    rungs, devices, budgets = box.children[0].props["options"]["series"]
-    assert [(each["name"], each["value"]) for each in rungs["data"]] == [("W4A4@8", (40, 0.86)), ("W8A8@8", (100, 0.9))]
-    assert [(each["name"], each["value"]) for each in devices["data"]] == [("a", (40, 0.86)), ("b", (100, 0.9))]
-    assert budgets["markLine"]["data"] == [{"name": "budget of a", "xAxis": 60}]
+    chart = drawn(ladder.fleet, "/models").chart("ladder")
+    rungs, devices = (
+        [(each["name"], each["mj"], each["accuracy"]) for each in chart[name]] for name in ("rungs", "devices")
+    )
+    assert rungs == [("W4A4@8", 40, 0.86), ("W8A8@8", 100, 0.9)]
+    assert devices == [("a", 40, 0.86), ("b", 100, 0.9)]
+    assert chart["budgets"] == [{"name": "budget of a", "mj": 60}]
 
 
 @pytest.mark.scenario
 def test_explain_and_the_page_show_savings_and_metered_downloads(ladder: Ladder) -> None:
     ladder.fleet.devices["a"].say_birth(metered_mb_per_month=100.0)
-    with ladder.fleet.context.store.reading() as session:
-        device = device_detail(session, ladder.fleet.shared, "a")
-        view = device_page.View(device, None, {}, [], None, ladder_view(session, ladder.fleet.job), 0.0)
-    for text in (explained(ladder, "a"), str(drawn(lambda: device_page._comparison(view)))):
+    for text in (explained(ladder, "a"), drawn(ladder.fleet, "/devices/a").text):
         assert "all from fewer bits" in text
         assert "traffic" in text.lower()
-
-
-def test_an_accuracy_axis_ends_at_100_percent() -> None:
-    (node,) = drawn(lambda: charts.lines({"on devices": [(0.0, 0.97), (1.0, 1.0)]}, y="accuracy"))
-    axis, _ = node.props["options"]["yAxis"]
-    assert (axis["min"], axis["max"]) == (0.9, 1.0)
 
 
 @pytest.mark.scenario

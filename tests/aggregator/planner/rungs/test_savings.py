@@ -3,7 +3,7 @@
 import pytest
 from support.inputs.strategies import random_tensors
 
-from bitfleet.aggregator.dashboard.words import bits_and_pixels
+from bitfleet.aggregator.dashboard.devices import bits_and_pixels
 from bitfleet.aggregator.jobs.defaults import of_pretrained
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.records import DeviceChoice

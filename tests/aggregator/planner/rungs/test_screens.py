@@ -9,6 +9,7 @@ import pytest
 from rich.console import Console
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.web_page import drawn
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.api.control import device_changes
@@ -16,8 +17,6 @@ from bitfleet.aggregator.api.queries.devices import device_detail, live_views
 from bitfleet.aggregator.api.views.changes import SetBudget, SetRung
 from bitfleet.aggregator.api.views.devices import planned_against_limit
 from bitfleet.aggregator.commands.devices import explanation
-from bitfleet.aggregator.dashboard.day import show_day
-from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.planner.budgets import budget_of
 from bitfleet.aggregator.planner.rungs.reasons import FLEET_ENERGY, FLEET_UPLINK, NEVER_TRAINED, Code, Reason, describe
@@ -112,5 +111,5 @@ a runs W4A4@8: the most accurate model within its budget of 9,000 J a day, while
     assert ["total", "7,500", "7,740", "of", "9,000"] in rows
     assert ["W8A8@8", "96%", "13,500", "over", "the", "budget"] in rows
     assert planned_against_limit(live) == "7,500 of 9,000"
-    page = str(drawn(lambda: show_day(device.day, device.used_j_per_day)))
+    page = drawn(ladder.fleet, "/devices/a").text
     assert all(text in page for text in ("Planned: 7,500 J a day", "Used: 7,740 J a day", "budget 9,000 J"))

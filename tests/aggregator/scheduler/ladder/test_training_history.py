@@ -4,11 +4,10 @@ import pytest
 from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.web_page import drawn
 
 from bitfleet.aggregator.api.queries.audit import accuracy_by_rung
 from bitfleet.aggregator.api.views.rounds import training_facts
-from bitfleet.aggregator.dashboard import trainings as card
-from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.model_states import TrainingView
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.models.scores import DeviceScore
@@ -56,7 +55,7 @@ def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
     for words in ("fine-tuning carried over", "fine-tuned W8A8@8, step 4 of 4", "fitted the classifier", ": in use"):
         assert words in told
     assert [words for words in ("aborted", "is being", "goes on") if words in told] == []
-    for text in (told, str(drawn(lambda: card.show([found], {})))):
+    for text in (told, drawn(ladder.fleet, "/models").text):
         assert "80% → 84% on validation pictures: too few to tell" in text
         assert "0.40, 0.20, 0.13, 0.10" in text
 
