@@ -215,7 +215,7 @@ def test_a_later_device_gets_what_is_left_of_the_fleets_limit(open_fleet: Opener
     assert "the fleet's limit leaves too little for it" in fleet.device("b").reason
     fleet.connected("c")
     assert fleet.device("c").decision["feasible"] is False
-    assert fleet.device("c").reason == "the fleet's limit leaves 0.072 J a day, but its devices need at least 8"
+    assert fleet.device("c").reason == "the fleet's limit leaves 0.072 J a day, but its devices need at least 8 J"
 
 
 def test_devices_get_the_precisions_that_the_fleet_wants_and_keep_them(open_fleet: Opener) -> None:
