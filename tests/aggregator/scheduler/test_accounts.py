@@ -110,7 +110,7 @@ def test_the_command_prometheus_and_home_assistant_show_the_same(fleet: Fleet) -
             " ".join(line.split()) for line in CliRunner().invoke(app, ["energy"], env=surroundings).stdout.splitlines()
         ]
     assert "a ~21.6 kJ ~6 J ~60 J ~12 J ~18 J 0 B 0 B 0 of 0" in lines
-    assert "a 21.7 kJ 100% 600 96 Wh for 8 days 50% 50% 2.0 days" in lines
+    assert "a 21.7 kJ 100% 600 96 Wh for 8 days 50% over the last 24 h 50% 2.0 days" in lines
     assert not any("on-mains" in line for line in lines)
 
     metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0).registry
