@@ -194,7 +194,7 @@ def log_of_device(visit: Visit, targets: Sequence[str]) -> Form:
         lines = fleet_commands.fetch_log(visit.api, device)
         return Sheet("dialogs/log.html", lambda _: {"device": device, "lines": lines})
 
-    text = "Fetching the latest lines from the device. This may take a few seconds."
+    text = "The device sends its latest lines, which may take a few seconds."
     return Form(title=f"Log of {device}", text=text, button="Try again", run=fetch, runs_at_once=True)
 
 

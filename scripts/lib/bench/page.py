@@ -215,8 +215,8 @@ def _arguments() -> Namespace:
     return arguments
 
 
-def store_fleet(store: Store, devices: int, rounds: int) -> None:
-    """Add online devices with four weeks of history and finished rounds, and pause the job.
+def store_fleet(store: Store, devices: int, rounds: int, days: int = DAYS) -> None:
+    """Add online devices with `days` of history and finished rounds, and pause the job.
 
     Each round has `TRAINED` updates and a model. An aggregator must have opened `store` once, to create the first
     model.
@@ -237,7 +237,7 @@ def store_fleet(store: Store, devices: int, rounds: int) -> None:
     with store.transaction() as session:
         session.add(Pause(job=MAIN, because=""))
         entries.CLASS_LIST.put(session, asdict(ClassList(tuple(CLASSES), False)), MAIN)
-        for day in range(DAYS):
+        for day in range(days):
             for name in ids:
                 history.add(
                     session,

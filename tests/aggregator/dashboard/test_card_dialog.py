@@ -32,6 +32,7 @@ from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash.download import Downloads
 from bitfleet.provisioning.package.bundle import read_private
 
+pytestmark = pytest.mark.processes
 ADDRESS = "https://10.0.2.2:8700"
 ORDER = {"device": "pi-shed", "aggregator": ADDRESS, "pictures": "none"}
 
@@ -70,7 +71,6 @@ def unpacked(user: PageUser, url: str) -> dict[str, bytes]:
         return {name: archive.read(name) for name in archive.namelist()}
 
 
-@pytest.mark.processes
 def test_an_operator_gets_a_card_and_sees_the_board_arrive(aggregator: RemoteAggregator, tmp_path: Path) -> None:
     assert aggregator.package
     operator = aggregator.post("/users", {"name": "ada", "role": "operator"})["token"]

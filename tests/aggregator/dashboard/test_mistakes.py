@@ -3,12 +3,14 @@
 import re
 
 import pytest
+from bench.page import store_fleet
 from playwright.sync_api import expect
 from served import PHONE, Window, window_on
 from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import TOPICS, Fleet, Opener, collecting
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
+from virtual.agent import name_of
 
 from bitfleet.aggregator.api.control import device_changes, fleet_commands
 from bitfleet.aggregator.members import joining
@@ -382,6 +384,25 @@ def test_a_filter_deselects_the_devices_that_it_hides(house: Fleet, show) -> Non
     window.confirm()
     expect(window.dialog).to_be_hidden()
     assert [each["group"] for each in server.get("/devices")] == ["roof", "", ""]
+
+
+def test_ten_thousand_devices_are_listed_in_parts_and_selected_at_once(fleet: Fleet, show) -> None:
+    store_fleet(fleet.context.store, 10_000, rounds=0, days=0)
+    server, window = show(fleet, "/devices")
+    window.sees("of 10,000")
+    assert window.page.locator("tbody tr").count() <= 100
+    window.press("Select all 10,000")
+    window.ask("Group")
+    expect(window.dialog.get_by_role("heading")).to_contain_text("10,000 devices")
+    window.press("Cancel")
+
+    window.page.get_by_role("searchbox", name="Name").fill(name_of(9999)[:-2])
+    window.press("Select all 100")
+    window.ask("Group")
+    entered(window).fill("roof")
+    window.confirm()
+    expect(window.notice).to_contain_text("100 devices")
+    assert {each["id"] for each in server.get("/devices?group=roof")} == set(map(name_of, range(9900, 10_000)))
 
 
 # --- a phone, and the keyboard alone ---

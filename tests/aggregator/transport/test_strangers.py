@@ -63,7 +63,7 @@ def check_the_page(stranger: httpx.Client) -> None:
         answer = stranger.get(filled(page.path))
         assert (answer.headers["location"].partition("?")[0], answer.content) == ("/login", b""), page.path
     assert stranger.get("/?job=main").status_code == stranger.get("/?job=unknown").status_code
-    for path in (*(f"/actions/{action.name}" for action in ACTIONS), "/dialogs/guessed"):
+    for path in (*(f"/actions/{action.__name__}" for action in ACTIONS), "/dialogs/guessed"):
         answer = stranger.post(path, data={"target": DEVICE})
         assert (answer.status_code, DEVICE in answer.text) == (401, False), path
     assert stranger.get("/leaves/north/").status_code == 401

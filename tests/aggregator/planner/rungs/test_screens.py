@@ -111,5 +111,6 @@ a runs W4A4@8: the most accurate model within its budget of 9,000 J a day, while
     assert ["total", "7,500", "7,740", "of", "9,000"] in rows
     assert ["W8A8@8", "96%", "13,500", "over", "the", "budget"] in rows
     assert planned_against_limit(live) == "7,500 of 9,000"
-    page = drawn(ladder.fleet, "/devices/a").text
-    assert all(text in page for text in ("Planned: 7,500 J a day", "Used: 7,740 J a day", "budget 9,000 J"))
+    page = drawn(ladder.fleet, "/devices/a")
+    assert {"Planned: 7,500 J a day", "Used: 7,740 J a day"} <= set(page.attributes("aria-label"))
+    assert "budget 9,000 J" in page.text
