@@ -150,7 +150,7 @@ def _serve_page(page: Page, request: Request) -> Response:
         return _show_error(visit, frame, HTTPStatus.NOT_FOUND, str(refusal))
     except Exception as error:  # noqa: BLE001 (the page shows it, and tries again)
         log.error("the page %s cannot be shown: %r", visit.path, error)  # noqa: TRY400
-        unknown = f"The aggregator could not read its database ({type(error).__name__}). See its log."
+        unknown = f"The aggregator could not show this page ({type(error).__name__}). See its log."
         return _show_error(visit, frame, HTTPStatus.SERVICE_UNAVAILABLE, storage_failure(error) or unknown)
 
 

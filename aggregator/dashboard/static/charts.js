@@ -1,6 +1,5 @@
 // Draws each `.chart` with ECharts, from the figures in its `data-chart`. Only pages with a chart load this.
 
-/* global echarts */
 import "./vendor/echarts-6.1.0/echarts.common.min.js";
 
 // These are legible on dark and light backgrounds, and avoid the red and green that indicate states.

@@ -563,7 +563,7 @@ def test_errors_are_shown_and_stale_figures_are_dimmed(fleet: Fleet, browser: Br
             window.sees("No rounds yet")
             rename_table("rounds", "lost")
             fleet.join("attic")
-            window.sees("could not read its database")
+            window.sees("could not show this page")
             rename_table("lost", "rounds")
             window.follow("Try again")
             window.sees("No rounds yet")
