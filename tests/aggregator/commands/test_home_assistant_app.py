@@ -16,11 +16,8 @@ from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
 from bitfleet.aggregator import ports
-from bitfleet.aggregator.commands.home_assistant_app import __main__ as app
-from bitfleet.aggregator.commands.home_assistant_app.entities import Entities
-from bitfleet.aggregator.commands.home_assistant_app.options import Options
-from bitfleet.aggregator.commands.home_assistant_app.people import People
-from bitfleet.aggregator.commands.home_assistant_app.supervisor import Supervisor, SupervisorError
+from bitfleet.aggregator.commands import home_assistant_app as app
+from bitfleet.aggregator.commands.home_assistant_app import Entities, Options, People, Supervisor, SupervisorError
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.dashboard.proxies import Ingress, User, home_assistant_of, url_for_devices
 from bitfleet.aggregator.errors import AggregatorError
