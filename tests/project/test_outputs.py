@@ -28,6 +28,7 @@ WRITERS = re.compile(
 )
 OPENERS = re.compile(r"open|fdopen|ZipFile")
 NO_OUTPUTS = {
+    "aggregator/commands/home_assistant_app.py:_make_owner": "the state folder",
     "aggregator/storage/backup.py:_write": "an archive inside an output",
     "edge/commands/classify.py:_ignore_broken_pipe": "/dev/null",
     "edge/measure/history.py:_overwrite": "the state folder",
