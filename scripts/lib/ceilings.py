@@ -13,12 +13,12 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 48_950,
-    "edge": 30_700,
-    "export": 6_000,
-    "protocol": 10_300,
-    "scripts/bitfleet": 18_800,
-    "scripts/lib": 20_900,
+    "aggregator": 47_000,
+    "edge": 30_200,
+    "export": 5_850,
+    "protocol": 10_050,
+    "scripts/bitfleet": 18_200,
+    "scripts/lib": 21_200,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}
