@@ -116,7 +116,10 @@ def sharing_versions(context: JobContext, top: Model) -> dict[str, Model]:
 
 
 def start_model(context: JobContext, row: Model, rungs: Mapping[str, Model], *, centres: bool = False) -> GlobalModel:
-    """Return the model with which the training of a released version begins. `rungs` is empty, or from `sharing_versions`."""
+    """Return the model with which the training of a released version begins.
+
+    `rungs` is empty, or from `sharing_versions`.
+    """
     rungs = rungs or {row.rung: row}
     with context.store.reading() as session:
         integers = backbone.integers_of(session, row)
@@ -304,7 +307,10 @@ def progress_at_leaves(context: JobContext, row: Round) -> dict[str, TrainingPro
 
 
 def fleet_progress(session: JobSession, context: JobContext, row: Round) -> TrainingProgress:
-    """Add up `own_progress` and `progress_at_leaves`. A leaf that has yet to submit or report anything counts as away."""
+    """Add up `own_progress` and `progress_at_leaves`.
+
+    A leaf that has yet to submit or report anything counts as away.
+    """
     reports = progress_at_leaves(context, row)
     answered = {submitted.leaf for submitted in stored_tasks.leaf_sums(session, (row.number,))}
     silent = terms_of(row).leaves.keys() - reports.keys() - answered
