@@ -78,8 +78,6 @@ _NAVIGATION: Final = {page.path: page.title for page in PAGES if "{" not in page
 _FAILED: Final = "failed"
 _RETRY_S: Final = 5.0
 """How long a page shows an error before it tries again. Each failure is logged."""
-_MOVED: Final = {"/learning": "/models", "/actions": "/"}
-"""Redirects for the URLs of earlier versions."""
 
 
 def install(app: FastAPI, api: ApiContext) -> None:
@@ -91,8 +89,6 @@ def install(app: FastAPI, api: ApiContext) -> None:
     app.include_router(dialog_routes(Dialogs(ACTIONS)))
     for page in PAGES:
         app.add_route(page.path, partial(_serve_page, page), include_in_schema=False)
-    for old, new in _MOVED.items():
-        app.add_route(old, partial(_redirect, new), include_in_schema=False)
     app.add_api_route("/api/{rest:path}", _no_such_route, include_in_schema=False, methods=list(METHODS))
     app.mount("/static", _StaticFiles(directory=Path(__file__).parent / "static", follow_symlink=True))
     app.router.default = request_response(_no_such_page)
@@ -107,10 +103,6 @@ class _StaticFiles(StaticFiles):
         response = await super().get_response(path, scope)
         response.headers["Cache-Control"] = "no-cache"
         return response
-
-
-def _redirect(path: str, _: Request) -> Response:
-    return RedirectResponse(path)
 
 
 def _no_such_route(rest: str) -> Response:

@@ -1,7 +1,6 @@
 // What the server cannot do: local times, filters in the URL, the selection of devices, and the dialog's window.
 // htmx sends all requests for HTML, and morphs the page into each new drawing, which keeps focus and input.
 
-/* global htmx */
 "use strict";
 
 (() => {

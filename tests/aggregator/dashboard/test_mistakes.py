@@ -307,10 +307,11 @@ def test_a_fixed_rung_over_the_budget_gets_one_advice(ladder: Ladder, show) -> N
     ladder.rest()
     server, window = show(ladder.fleet)
     problems = server.get("/problems")["problems"]
-    (remedy,) = [each["remedy"] for each in problems if each["kind"] == "over-budget"]
-    window.sees(remedy)
+    (remedy,) = [each["remedy"] for each in problems if each["kind"] == "budget"]
+    assert "let the fleet choose the rung" in remedy
+    window.sees(remedy.replace("`", ""))
     window.follow("a")
-    window.sees(remedy)
+    window.sees(remedy.replace("`", ""))
     expect(window.page.get_by_text("MobileNet")).to_have_count(0)
 
 
@@ -364,11 +365,14 @@ def test_a_round_of_fine_tuning_names_its_pixels_and_its_pause_ends(open_fleet: 
     ladder.rest()
     server, window = show(ladder.fleet, f"/rounds/{ladder.trainings()[-1].round}")
     expect(window.page.locator("#offer-a")).to_contain_text("W4A4@8")
+    window.follow("Models")
+    expect(window.page.locator("#main")).to_contain_text("paused, after 1 of")
     window.follow("Rounds")
-    window.sees("paused, after 1 of")
     window.ask("Resume rounds")
     window.confirm()
-    window.sees("running, after 1 of")
+    expect(window.dialog).to_be_hidden()
+    window.follow("Models")
+    expect(window.page.locator("#main")).to_contain_text("running, after 1 of")
     assert not server.get("/status")["paused"]
     expect(window.page.get_by_text("paused, after")).to_have_count(0)
 
@@ -401,7 +405,7 @@ def test_ten_thousand_devices_are_listed_in_parts_and_selected_at_once(fleet: Fl
     window.ask("Group")
     entered(window).fill("roof")
     window.confirm()
-    expect(window.notice).to_contain_text("100 devices")
+    expect(window.notice).to_contain_text("and 95 more are in group roof")
     assert {each["id"] for each in server.get("/devices?group=roof")} == set(map(name_of, range(9900, 10_000)))
 
 

@@ -84,7 +84,7 @@ def test_the_models_page_has_a_row_for_each_rung_and_resets_their_training(open_
 
 
 def test_the_labels_of_the_ladder_keep_apart(open_fleet: Opener, show) -> None:
-    ladder = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (89,)}, "", training_share=0.0)
+    ladder = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (89,), "W1A4": (10,)}, "", training_share=0.0)
     for name, top_mj in (("porch", 100.0), ("attic", 103.0), ("cellar", 100.0)):
         ladder.join(name, energy_mj={"W8A8": top_mj, "W4A4": 94.0, "W1A4": 93.0})
     ladder.budget("cellar", 97)

@@ -19,7 +19,7 @@ from made_up_fleet import made_up_fleet, report_training
 from playwright.sync_api import Browser, expect
 from served import DESKTOP, PHONE, ZONE, Served, Window, served, window_on
 from sqlalchemy import text
-from support.fleets.api_contexts import TOKEN
+from support.fleets.api_contexts import TOKEN, api_context_of, client_of
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 from support.servers.ingress_proxy import PATH, ingress
@@ -215,7 +215,8 @@ def test_it_works_in_a_frame_of_home_assistant(fleet: Fleet, browser: Browser) -
             fleet.join("cellar")
             expect(frame.get_by_role("link", name="cellar")).to_be_visible()
         assert {path for path in asked if not path.startswith(f"{PATH}/")} == {"/"}
-        assert [each["who"] for each in server.logged("create_token")] == ["anna@home-assistant"]
+    with client_of(api_context_of(fleet)) as http:
+        assert [each["who"] for each in http.get("/api/v1/audit?action=create_token").json()] == ["anna@home-assistant"]
 
 
 def test_more_tabs_than_connections_stay_live(window: Window, server: Served) -> None:

@@ -183,8 +183,3 @@ def test_every_link_stays_under_the_path_of_a_proxy(fleet: Fleet, grace: PageUse
     assert {f"{prefix}/rounds", f"{prefix}/devices/attic"} < links
     assert {link for link in links if not link.startswith((f"{prefix}/", "?", "#"))} == set()
     assert grace.http.head("/", headers={"X-Forwarded-Prefix": prefix}).status_code == 200
-
-
-def test_old_addresses_redirect(stranger: PageUser) -> None:
-    for path, now in {"/learning": "/models", "/actions": "/"}.items():
-        assert stranger.http.get(path).headers["location"] == now

@@ -337,7 +337,7 @@ def test_the_fleets_ledger_is_compared_with_its_limit(open_fleet: Opener) -> Non
 
 @pytest.mark.scenario
 @pytest.mark.parametrize(
-    ("budget", "used_j", "text"), [(3000, 90, "90 J a day 3%"), ("300Wh", 54e4, "150 Wh a day 50%")]
+    ("budget", "used_j", "text"), [(3000, 90, "90 J a day 3%"), ("300Wh", 54e4, "150.00 Wh a day 50%")]
 )
 def test_the_energy_page_shows_only_what_counts_against_a_budget(
     ladder: Ladder, budget: float | str, used_j: float, text: str

@@ -65,7 +65,7 @@ def check_the_page(stranger: httpx.Client) -> None:
     assert stranger.get("/?job=main").status_code == stranger.get("/?job=unknown").status_code
     for path in (*(f"/actions/{action.__name__}" for action in ACTIONS), "/dialogs/guessed"):
         answer = stranger.post(path, data={"target": DEVICE})
-        assert (answer.status_code, DEVICE in answer.text) == (401, False), path
+        assert (answer.status_code, DEVICE in answer.text) == (403, False), path
     assert stranger.get("/leaves/north/").status_code == 401
     assert stranger.post("/api/v1/sign-in-codes").status_code == 401
     assert stranger.post("/agents/files").status_code in {401, 403}
