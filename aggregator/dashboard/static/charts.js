@@ -1,12 +1,13 @@
 // Draws each `.chart` with ECharts, from the figures in its `data-chart`. Only pages with a chart load this.
 
-import "./vendor/echarts-6.1.0/echarts.common.min.js";
+import "./vendor/echarts-6.1.0/echarts.min.js";
 
 // These are legible on dark and light backgrounds, and avoid the red and green that indicate states.
 const COLOURS = ["#14968f", "#c98a1b", "#7a6ff0", "#5b8def", "#b3679b", "#6b8e23", "#8c959f"];
 const GREY = "#8c959f";
 const LINE = { lineStyle: { color: "rgba(140, 149, 159, 0.25)" } };
 const LABEL_GAP_PX = 8;
+const LABEL_HEIGHT_PX = 16;
 
 const when = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "short" });
 const percent = (share) => `${(100 * share).toFixed(1)}%`;
@@ -93,10 +94,10 @@ function columns({ unit, starts, series, marks }) {
 /** A layout that keeps a series' labels inside the chart, and moves each up (-1) or down (1) until it covers no other. */
 function apart(direction, chart) {
   const placed = [];
-  return ({ dataIndex, labelRect: { x, y, width, height } }) => {
+  return ({ dataIndex, labelRect: { x, y, width } }) => {
     const box = { x: Math.min(x, chart.getWidth() - width), y, width };
     const covers = (other) =>
-      box.x < other.x + other.width + LABEL_GAP_PX && other.x < box.x + width + LABEL_GAP_PX && Math.abs(box.y - other.y) < height;
+      box.x < other.x + other.width + LABEL_GAP_PX && other.x < box.x + width + LABEL_GAP_PX && Math.abs(box.y - other.y) < LABEL_HEIGHT_PX;
     placed.length = dataIndex;
     while (placed.some(covers)) box.y += direction * 2;
     placed.push(box);
@@ -168,13 +169,15 @@ function draw(element) {
     yAxis: [y, { show: false, min: 0, max: 1 }],
     series,
   };
+  chart.setOption({ series: [] }, { replaceMerge: ["series"] }); // or `apart` would get labels that it has moved already
+  chart.resize();
   chart.setOption(options, { replaceMerge: ["series", "xAxis", "yAxis"] }); // keeps what the user has hidden in the legend
 }
 
 // A chart in a closed section has no size until the section opens.
 const sizes = new ResizeObserver((entries) => {
   for (const { target } of entries) {
-    if (target.clientWidth) echarts.getInstanceByDom(target.firstElementChild)?.resize();
+    if (drawn.has(target)) drawn.set(target, "");
     draw(target);
   }
 });

@@ -94,7 +94,7 @@ def test_the_labels_of_the_ladder_keep_apart(open_fleet: Opener, show) -> None:
     for size in (DESKTOP, PHONE):
         window.page.set_viewport_size(size)
         window.page.reload()
-        expect(labels).to_have_count(5)
+        expect(labels).to_have_count(6)  # three rungs, their two groups of devices, and a budget
         boxes = labels.evaluate_all("all => all.map(each => each.getBoundingClientRect())")
         for one, other in combinations(boxes, 2):
             across = min(one["right"], other["right"]) - max(one["left"], other["left"])
