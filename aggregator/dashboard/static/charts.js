@@ -7,7 +7,7 @@ const COLOURS = ["#14968f", "#c98a1b", "#7a6ff0", "#5b8def", "#b3679b", "#6b8e23
 const GREY = "#8c959f";
 const LINE = { lineStyle: { color: "rgba(140, 149, 159, 0.25)" } };
 const LABEL_GAP_PX = 8;
-const LABEL_HEIGHT_PX = 16;
+const LABEL_HEIGHT_PX = 14;
 
 const when = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "short" });
 const percent = (share) => `${(100 * share).toFixed(1)}%`;
@@ -134,7 +134,7 @@ function ladder({ rungs, devices, budgets }, chart) {
   const inRange = budgets.filter(({ mj }) => mj <= widest).map(({ name, mj }) => ({ name, value: [mj, 1] }));
   const limits = markers("budgets", inRange, {}, {
     symbolSize: 8,
-    label: { ...label, position: "top", distance: 14, width: 128, overflow: "truncate", padding: [0, LABEL_GAP_PX] },
+    label: { ...label, position: "top", distance: 22, width: 128, overflow: "truncate", padding: [0, LABEL_GAP_PX] },
     labelLayout: { hideOverlap: true },
     tooltip: named,
   });
