@@ -131,7 +131,8 @@ def release(visit: Visit, targets: Sequence[str]) -> Form:
         button="Release",
         change=lambda _: Release(action="release"),
     )
-    return replace(form, present=[f"{each.id} is in quarantine: {each.quarantined}" for each in members])
+    reasons = [f"{each.id} is in quarantine: {each.quarantined}" for each in members]
+    return replace(form, present=[*form.present, *reasons])
 
 
 def revoke(visit: Visit, targets: Sequence[str]) -> Form:
@@ -166,7 +167,8 @@ def forget(visit: Visit, targets: Sequence[str]) -> Form:
 
 
 def rename(visit: Visit, targets: Sequence[str]) -> Form:
-    device = _detail(visit, _members(visit, targets)[0].id)
+    member = _members(visit, targets)[0]
+    device = _detail(visit, member.id)
 
     def preview(values: Values) -> Preview:
         is_lost = device.display_name and not values["name"]
@@ -182,7 +184,7 @@ def rename(visit: Visit, targets: Sequence[str]) -> Form:
         button="Save",
         run=run,
         fields=[Field("name", "Name (optional)", device.display_name)],
-        present=[f"{device.id} is now called {device.display_name or device.id}"],
+        present=[_identity(member), f"{device.id} is now called {device.display_name or device.id}"],
         preview=preview,
     )
 
@@ -239,9 +241,9 @@ def _setting_form(
         change=lambda values: change(values[field.name]),
         fields=[field],
     )
-    present = [f"the {setting} of {each.id} is now {value_of(each) or 'not set'}" for each in members]
-    removed = sorted(set(targets) - {each.id for each in members})
-    return replace(form, present=[*present, *(f"{name} was removed from the fleet" for name in removed)])
+    settings = [f"the {setting} of {each.id} is now {value_of(each) or 'not set'}" for each in members]
+    removed = [f"{name} was removed from the fleet" for name in sorted(set(targets) - {each.id for each in members})]
+    return replace(form, present=[*form.present, *settings, *removed])
 
 
 def _change_form(
@@ -266,8 +268,14 @@ def _change_form(
         button=button,
         run=run,
         fields=fields,
+        present=list(map(_identity, members)),
         preview=lambda values: _preview(visit, ids, change(values)),
     )
+
+
+def _identity(member: DeviceSettings) -> str:
+    """Another board may take the name of a device that is removed while a form is open."""
+    return f"a device with the key {member.public_key[:16]}… has joined as {member.id}"
 
 
 def _preview(visit: Visit, ids: list[str], change: Change) -> Preview:

@@ -128,12 +128,19 @@ def undo_label(incident: Incident) -> str:
 
 
 def accept_fall(visit: Visit, _: Sequence[str]) -> Form:
+    incident = fleet_commands.open_incident(visit.api.context)
+
     def run(_: Values) -> Outcome:
         visit.api.job_command(fleet_commands.accept_fall)
         return outcomes.fall_accepted()
 
-    text = "New versions are no longer compared with those from before the drop, and are released again."
-    return Form(title="Accept the lower accuracy?", text=text, button="Accept", run=run)
+    return Form(
+        title="Accept the lower accuracy?",
+        text="New versions are no longer compared with those from before the drop, and are released again.",
+        button="Accept",
+        run=run,
+        present=[f"the accuracy in question is now that of version {incident.drop.after.version}"],
+    )
 
 
 # --- exporting a rung ---
@@ -218,7 +225,7 @@ def name_classes(visit: Visit, _: Sequence[str]) -> Form:
 
     def run(values: Values) -> Outcome:
         lines = values["names"].splitlines()
-        typed = lines[0].split(",") if len(lines) == 1 else lines
+        typed = lines[0].split(",") if len(lines) == 1 and lines[0] not in known.names else lines
         names = [name.strip() for name in typed if name.strip()]
         visit.api.job_command(classes.name_classes, names)
         return Outcome(f"The job has {len(names):,} classes.")

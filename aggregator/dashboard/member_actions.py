@@ -148,20 +148,30 @@ def approve(visit: Visit, targets: Sequence[str]) -> Form:
         text=f"This device has a valid join token, and the public key {key[:16]}… Approve it only if you recognize it.",
         button="Approve",
         run=run,
-        present=[f"a device with the key {key} has applied as {device}"],
+        present=[_application(device, key)],
     )
 
 
 def reject(visit: Visit, targets: Sequence[str]) -> Form:
     device = targets[0]
-    _key_of_applicant(visit, device)
+    key = _key_of_applicant(visit, device)
 
     def run(_: Values) -> Outcome:
         visit.api.command(joining.reject, device)
         return outcomes.rejected(device)
 
-    text = "It cannot join with any token until you approve it."
-    return Form(title=f"Reject {device}?", text=text, button="Reject", run=run, is_dangerous=True)
+    return Form(
+        title=f"Reject {device}?",
+        text="It cannot join with any token until you approve it.",
+        button="Reject",
+        run=run,
+        present=[_application(device, key)],
+        is_dangerous=True,
+    )
+
+
+def _application(device: str, key: str) -> str:
+    return f"a device with the key {key} has applied as {device}"
 
 
 def _key_of_applicant(visit: Visit, device: str) -> str:

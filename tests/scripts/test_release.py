@@ -62,6 +62,14 @@ def test_the_list_of_contents_has_python_and_debian_packages(tmp_path: Path):
     assert (python["purl"], python["licenses"]) == ("pkg:pypi/ml-dtypes@0.6.0", [{"expression": "Apache-2.0"}])
 
 
+def test_the_sbom_lists_the_libraries_of_the_page(tmp_path: Path):
+    (tmp_path / "bitfleet.whl").touch()
+    documents.write_sbom(tmp_path / "bitfleet.whl", "0.2.0", Path(__file__).parents[2] / "aggregator")
+    components = json.loads((tmp_path / "bitfleet.whl.cdx.json").read_text())["components"]
+    names = [each["purl"].partition("@")[0] for each in components]
+    assert names == ["pkg:npm/%40fontsource-variable/roboto", "pkg:npm/echarts", "pkg:npm/htmx.org"]
+
+
 @pytest.mark.processes
 def test_the_app_has_its_version_and_everything_that_its_dockerfile_copies(tmp_path: Path):
     (tmp_path / "bitfleet.whl").touch()

@@ -50,6 +50,7 @@ class DeviceSettings:
     """What operators have set for a device, exactly as it can be typed again. Empty if they have set nothing."""
 
     id: str
+    public_key: str
     revoked: bool
     quarantined: str
     group: str
@@ -94,7 +95,7 @@ def chosen_precisions(session: JobSession) -> list[str]:
 def device_settings(session: JobSession, fleet: FleetContext, ids: Sequence[str]) -> list[DeviceSettings]:
     """This reads only a few columns, since a form may be for ten thousand devices. Unknown ids are left out."""
     rows = select(Device.id, Device.revoked, Device.quarantined, Device.group, Device.budget)
-    rows = rows.add_columns(Device.fixed_rung, Device.job).order_by(Device.id)
+    rows = rows.add_columns(Device.fixed_rung, Device.job, Device.public_key).order_by(Device.id)
     if len(ids) <= devices.PORTION:
         rows = rows.where(Device.id.in_(ids))
     wanted = set(ids)
@@ -102,6 +103,7 @@ def device_settings(session: JobSession, fleet: FleetContext, ids: Sequence[str]
     return [
         DeviceSettings(
             id=row.id,
+            public_key=row.public_key.hex(),
             revoked=row.revoked,
             quarantined=row.quarantined,
             group=row.group,

@@ -135,7 +135,8 @@
   // --- the dialog ---
 
   const hasSecret = () => Boolean(byId("dialog").querySelector("[data-secret]"));
-  const isRunning = () => Boolean(byId("dialog").querySelector("form.htmx-request:not([data-at-once])"));
+  const isRunning = () => Boolean(byId("dialog").querySelector("form.htmx-request:not([data-at-once]), [aria-busy]"));
+  let isKeyUsed = false;
   let isKeySaved = false;
 
   function showDialog() {
@@ -144,6 +145,7 @@
     const first = dialog.querySelector("[autofocus], [data-focus]");
     first.focus();
     first.select?.();
+    isKeyUsed = false;
     isKeySaved = false;
   }
 
@@ -162,11 +164,13 @@
   }
 
   onClick("[data-close-dialog]", () => {
-    const losesKey = !isKeySaved && document.querySelector("#release-key[data-needed]");
+    if (isRunning()) return;
+    const losesKey = byId("release-key") && isKeyUsed && !isKeySaved;
     if (losesKey && !confirm("You have not saved release.key, and cannot get it later. Close anyway?")) return;
-    if (!isRunning()) closeDialog();
+    closeDialog();
   });
 
+  onClick("#download", () => (isKeyUsed = true));
   onClick("#release-key", () => (isKeySaved = true));
 
   document.addEventListener("keydown", (event) => {

@@ -21,6 +21,8 @@ from release.programs import run
 CHECKSUMS: Final = "SHA256SUMS"
 PUBLIC_KEY: Final = "release.pem"
 SBOM: Final = ".cdx.json"
+_NPM_NAMES: Final = {"echarts": "echarts", "htmx": "htmx.org", "roboto": "@fontsource-variable/roboto"}
+"""The packages from which the web page's libraries are copied."""
 
 
 def notes(changelog: str, version: str) -> str:
@@ -34,10 +36,11 @@ def notes(changelog: str, version: str) -> str:
 
 
 def write_sbom(artifact: Path, version: str, *contents: Path) -> None:
-    """List the Python and Debian packages in `contents`, the unpacked artifact, as CycloneDX next to `artifact`."""
+    """List the packages in `contents`, the unpacked artifact, as CycloneDX next to `artifact`."""
     subject = {"type": "file", "name": artifact.name, "version": version}
     subject_hashes = {"hashes": [{"alg": "SHA-256", "content": _sha256(artifact)}]}
-    packages = (each for root in contents for each in (*_python_packages(root), *_debian_packages(root)))
+    finders = _python_packages, _debian_packages, _page_libraries
+    packages = (each for root in contents for find in finders for each in find(root))
     components = {each["purl"]: each for each in packages}
     document = {
         "bomFormat": "CycloneDX",
@@ -65,6 +68,13 @@ def _debian_packages(root: Path) -> Iterator[dict[str, Any]]:
             str.split, run("dpkg-query", f"--admindir={database}", "--show", form).splitlines()
         ):
             yield _component(name, version, f"pkg:deb/debian/{quote(name)}@{quote(version)}?arch={architecture}")
+
+
+def _page_libraries(root: Path) -> Iterator[dict[str, Any]]:
+    for folder in filter(Path.is_dir, root.rglob("dashboard/static/vendor/*")):
+        short_name, _, version = folder.name.rpartition("-")
+        name = _NPM_NAMES[short_name]
+        yield _component(name, version, f"pkg:npm/{quote(name)}@{version}")
 
 
 def _component(name: str, version: str, purl: str) -> dict[str, Any]:

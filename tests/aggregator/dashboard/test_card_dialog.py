@@ -92,11 +92,11 @@ def test_an_operator_gets_a_card_and_sees_the_board_arrive(aggregator: RemoteAgg
         window.sees("Unless its ports are forwarded")
 
         window.download(tmp_path)
+        window.page.once("dialog", lambda question: question.dismiss())  # the key is not saved yet
+        window.press("Done")
         window.sees("waiting")
         window.page.mouse.click(5, 5)
         window.page.keyboard.press("Escape")
-        window.page.once("dialog", lambda question: question.dismiss())  # the key is not saved yet
-        window.press("Done")
         with window.page.expect_download() as saved:
             window.dialog.get_by_role("link", name="save release.key").click()
         release_key = read_private(saved.value.path())

@@ -20,6 +20,7 @@ from bitfleet.aggregator.dashboard.app import ACTIONS, PAGES
 from bitfleet.aggregator.dashboard.device_actions import parse_budget
 from bitfleet.aggregator.dashboard.dialogs import MOST_OPEN
 from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.roles import Actor
 from bitfleet.aggregator.storage.tables import Applicant, Audit, User
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
@@ -27,7 +28,7 @@ from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 TARGETS = {"approve": "pi-2", "reject": "pi-2", "restore": "0", "release": "wet", "forget": "gone"}
 """The others get pi-1, which those for the whole job ignore."""
 TYPED = {"name": "ada", "budget": "5", "training_budget": "5", "reason": "it lies", "names": "cat\ndog"}
-ELSEWHERE = {"add_card", "plan_export", "undo_fall"}
+ELSEWHERE = {"add_card", "plan_export", "undo_fall", "accept_fall"}
 """These need a package, a ladder or a fall in accuracy. Their rights are tested here too."""
 
 
@@ -111,6 +112,18 @@ def test_a_form_for_several_devices_tells_that_one_was_removed(fleet: Fleet) -> 
     assert fleet.device("a").budget == ""
     form.submit()
     assert (fleet.device("a").budget, fleet.device("b").budget) == ("40 J a day", "")
+
+
+@pytest.mark.parametrize("action", ["revoke", "shut_out", "set_budget", "rename"])
+def test_a_form_is_not_for_another_board_that_took_the_name(fleet: Fleet, action: str) -> None:
+    fleet.join("a")
+    form = administrator(fleet).open(action, "a")
+    fleet_commands.revoke(fleet.shared, "a")
+    token = joining.create_token(fleet.shared, uses=1, ttl_s=60.0)
+    joining.join(fleet.shared, device="a", public_key=b"\x11" * 32, token=token)
+    assert f"the key {'11' * 8}… has joined as a" in form.submit(**TYPED).text
+    new = fleet.device("a")
+    assert (new.revoked, new.quarantined, new.budget, new.display_name) == (False, "", "", "")
 
 
 def test_an_abort_is_not_for_a_round_that_began_later(open_fleet: Opener) -> None:

@@ -14,8 +14,10 @@ from support.fleets.fleet import JOB, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.rated_fleet import HELD_OUT, RATED, after_one_round, play
 from support.fleets.shared_starts import built_once
+from support.fleets.web_page import administrator
 
 import bitfleet
+from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.planner.runs import ROUNDS
 
@@ -53,6 +55,15 @@ def test_the_faulty_device_is_named_first_and_one_button_undoes_its_harm(
     expect(page.locator(".problem").first).to_contain_text("new is waiting for approval")
     expect(page.get_by_text("Devices online")).to_be_hidden()
     expect(page.get_by_text("No devices yet")).to_be_hidden()
+
+
+def test_accepting_a_fall_is_not_for_a_later_one(open_fleet: Opener, tmp_path: Path) -> None:
+    fleet = after_one_round(open_fleet, tmp_path, 3)
+    play(fleet, "d1")
+    form = administrator(fleet).open("accept_fall")
+    play(fleet, "d1")
+    assert "is now that of version 3" in form.submit().text
+    assert fleet_commands.open_incident(fleet.context).drop.after.version == 3
 
 
 def test_the_models_page_has_a_row_for_each_rung_and_resets_their_training(open_fleet: Opener, show) -> None:
