@@ -167,8 +167,10 @@ def parse(model: type[V], answer: object) -> V:
     try:
         return model.model_validate(answer)
     except ValueError as error:
-        advice = "use the aggregator's version of bitfleet, or --json"
-        raise ClientError(f"the aggregator's answer is not the expected {model.__name__}: {advice}") from error
+        raise ClientError(
+            f"the aggregator accepted the request, but its answer is not the expected {model.__name__}:"
+            " use the same version of bitfleet as the aggregator"
+        ) from error
 
 
 def query(path: str, **parameters: object) -> str:

@@ -156,8 +156,8 @@ def reset(
     """
     confirm_irreversible(f"Discard the fine-tuning of {rung or 'all rungs'}?", yes=yes)
     path = "/models/reset" if rung is None else f"/ladder/{quote(rung, safe='')}/reset"
-    answer = parse(ResetAnswer, server.post(query(path, job=job)))
-    report(outcomes.model_reset(answer, rung, fleet_rung_namer(server, job)))
+    named = fleet_rung_namer(server, job)  # first, so that its failure is not taken for the reset's
+    report(outcomes.model_reset(parse(ResetAnswer, server.post(query(path, job=job))), rung, named))
 
 
 def request(
@@ -179,8 +179,9 @@ def request(
         server.delete(path)
         say(f"{rung} is no longer requested")
         return
+    named = fleet_rung_namer(server, job)
     answer = TypeAdapter(RungActivity).validate_python(server.put(path, {"train": train}))
-    name = fleet_rung_namer(server, job)(answer.rung)
+    name = named(answer.rung)
     say(f"{name} is requested{' with fine-tuning' if train else ''}; '{spell('status')}' shows its progress")
     if not answer.is_busy:
         say(answer.text)

@@ -12,6 +12,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
+from zlib import crc32
 
 from fastapi import FastAPI, Request, Response
 from fastapi.responses import RedirectResponse
@@ -133,7 +134,8 @@ def _serve_page(page: Page, request: Request) -> Response:
     try:
         visit.require_job()
         with visit.api.context.store.reading() as session:
-            revision = f"{fleet_revision(session, visit.api.feed)}-{visit.actor.role}"
+            view = crc32(f"{request.url.query} {visit.actor.role}".encode())
+            revision = f"{view}/{fleet_revision(session, visit.api.feed)}"
             if _is_current(visit, page, revision):
                 return Response(status_code=HTTPStatus.NO_CONTENT)
             variables = page.read(visit, session)
@@ -155,6 +157,8 @@ def _is_current(visit: Visit, page: Page, revision: str) -> bool:
         return False
     if drawn_revision == _FAILED:
         return 0 <= age_s < _RETRY_S
+    if drawn_revision.partition("/")[0] != revision.partition("/")[0]:
+        return False  # it was drawn for another filter or role
     return 0 <= age_s < max(page.calm_s, FRESH_FOR_S if drawn_revision == revision else 0.0)
 
 

@@ -63,9 +63,9 @@ def test_the_list_of_contents_has_python_and_debian_packages(tmp_path: Path):
 
 
 def test_the_sbom_lists_the_libraries_of_the_page(tmp_path: Path):
-    (tmp_path / "bitfleet.whl").touch()
-    documents.write_sbom(tmp_path / "bitfleet.whl", "0.2.0", Path(__file__).parents[2] / "aggregator")
-    components = json.loads((tmp_path / "bitfleet.whl.cdx.json").read_text())["components"]
+    (tmp_path / "agent.whl").touch()
+    documents.write_sbom(tmp_path / "agent.whl", "0.2.0", Path(__file__).parents[2] / "aggregator")
+    components = json.loads((tmp_path / "agent.whl.cdx.json").read_text())["components"]
     names = [each["purl"].partition("@")[0] for each in components]
     assert names == ["pkg:npm/%40fontsource-variable/roboto", "pkg:npm/echarts", "pkg:npm/htmx.org"]
 

@@ -85,6 +85,14 @@ def test_an_open_page_is_drawn_again_for_a_new_role(fleet: Fleet, grace: PageUse
     assert grace.http.get("/rounds", headers=poll).headers["location"] == "/login?next=/rounds"
 
 
+@pytest.mark.parametrize("path", ["/devices", "/energy"])
+def test_a_page_is_drawn_again_for_another_filter(grace: PageUser, path: str) -> None:
+    (drawn,) = grace.read(path).attributes("hx-headers")
+    poll = {"Drawn": drawn.split('"')[3], "HX-Request": "true"}
+    assert grace.http.get(path, headers=poll).status_code == 204
+    assert grace.http.get(f"{path}?group=roof", headers=poll).status_code == 200
+
+
 def test_join_tokens_users_and_the_log_are_shown_only_to_their_roles(fleet: Fleet, grace: PageUser) -> None:
     joining.create_token(fleet.shared, 1, 60.0, "for the shed")
     assert "for the shed" in grace.read("/devices").text
