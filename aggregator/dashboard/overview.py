@@ -74,7 +74,7 @@ def _versions(status: StatusView, advice: str) -> Variables:
 _FOR_JOB: Final = {
     "resume": "Resume rounds",
     "abort": "Abort round",
-    "name_classes": "Name the classes",
+    "name_classes": "Review the classes",
     "cancel_change": "Cancel change",
     "prune": "Remove old files",
 }
