@@ -281,8 +281,8 @@ def test_a_sleeping_device_keeps_its_charge_schedule_and_traffic(tmp_path: Path,
     assert str(battery.supply.budget) == expected["budgets"]["trap"]
     accounts = expected.get("accounts on the day of writing", {"trap": {"charge_percent": 76}})
     assert battery.percent == accounts["trap"]["charge_percent"]
-    for module in (schedule, schedule):
-        assert asdict(module.load(state)).items() >= json.loads((state / module.FILE).read_text()).items()
+    for reader, name in ((schedule.load_wakes, schedule.WAKES_FILE), (schedule.load_traffic, schedule.TRAFFIC_FILE)):
+        assert asdict(reader(state)).items() >= json.loads((state / name).read_text()).items()
 
 
 @pytest.mark.parametrize("archive", WITH_ACCOUNTS)

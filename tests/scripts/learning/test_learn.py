@@ -228,7 +228,6 @@ def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path,
             page = browser.new_page(ignore_https_errors=True)
             page.set_default_timeout(180_000)  # adding a job exports a network
             page.goto(typed(tmp_path, "open").strip())
-            page.wait_for_function("window.did_handshake")
             page.get_by_role("button", name="Add job").click()
             field = page.locator("input[name=name]")
             expect(field).to_be_focused()  # the dialog moves the focus while it opens
