@@ -9,8 +9,8 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import health, rounds
 from bitfleet.aggregator.api.queries.devices import device_counts, live_views
 from bitfleet.aggregator.api.queries.energy import energy_totals
-from bitfleet.aggregator.api.queries.ladder import progress_view
 from bitfleet.aggregator.api.queries.models import evaluation_view, fleet_gain, newest_version, running_models
+from bitfleet.aggregator.api.queries.progress import progress_view
 from bitfleet.aggregator.api.queries.rounds import round_controls, update_bytes
 from bitfleet.aggregator.api.views.energy import EnergyTotal
 from bitfleet.aggregator.api.views.fleet import (

@@ -6,7 +6,7 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.web_page import drawn
 
 from bitfleet.aggregator.api.queries.devices import live_views
-from bitfleet.aggregator.api.queries.ladder import progress_view
+from bitfleet.aggregator.api.queries.progress import progress_view
 from bitfleet.aggregator.api.views.devices import doing
 from bitfleet.aggregator.planner.runs import usual_passes
 from bitfleet.aggregator.planner.waits import Ending

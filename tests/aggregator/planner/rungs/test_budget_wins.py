@@ -12,7 +12,7 @@ from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.api.control import device_changes
-from bitfleet.aggregator.api.queries.ladder import progress_view
+from bitfleet.aggregator.api.queries.progress import progress_view
 from bitfleet.aggregator.api.views.changes import ChangeAnswer, SetBudget
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.models.calibrating import quantize

@@ -12,7 +12,8 @@ from support.fleets.shared_starts import built_once
 from support.fleets.web_page import drawn
 
 from bitfleet.aggregator.api.queries.devices import device_detail
-from bitfleet.aggregator.api.queries.ladder import ladder_view, progress_view
+from bitfleet.aggregator.api.queries.ladder import ladder_view
+from bitfleet.aggregator.api.queries.progress import progress_view
 from bitfleet.aggregator.api.views.fleet import Progress
 from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.models import evaluation

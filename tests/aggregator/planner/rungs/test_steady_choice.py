@@ -5,7 +5,7 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api.queries.ladder import progress_view
+from bitfleet.aggregator.api.queries.progress import progress_view
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.ladder import LONGEST_WAIT_S

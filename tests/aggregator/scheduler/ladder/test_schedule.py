@@ -6,7 +6,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
 from bitfleet.aggregator.api.control import device_changes, fleet_commands
-from bitfleet.aggregator.api.queries.ladder import progress_view
+from bitfleet.aggregator.api.queries.progress import progress_view
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.waits import Ending, Why
