@@ -20,6 +20,7 @@ import numpy.typing as npt
 from bitfleet.aggregator import background, draft
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import ModelFiles
+from bitfleet.aggregator.planner.backlog import Backlog
 from bitfleet.aggregator.planner.waits import Wait
 from bitfleet.aggregator.storage.blobs import Blobs, Keep, Space
 from bitfleet.aggregator.storage.store import Store
@@ -275,6 +276,7 @@ class JobContext:
         training_checked_s: when `aggregator.rounds.schedulers` has last looked at the training.
         waits: why work on the ladder could not go on when the planner was last asked.
         reasons: the main reason of each rung, from when the planner was last asked between rounds.
+        backlog: the runs of fine-tuning that were due then.
         trains_for_devices: false if only requested rungs are trained, because the devices just lend their pictures.
         differences: what is not as it should be (`aggregator.health.differences`).
     """
@@ -312,6 +314,7 @@ class JobContext:
         self.training_checked_s = -math.inf
         self.waits: tuple[Wait, ...] = ()
         self.reasons = dict[str, Wait]()
+        self.backlog = Backlog()
         self.trains_for_devices = True
         self.differences = Watch()
         if is_listed:

@@ -24,7 +24,7 @@ from bitfleet.aggregator.api.views.devices import (
     running,
 )
 from bitfleet.aggregator.api.views.energy import used
-from bitfleet.aggregator.api.views.fleet import LeafView, Progress, StatusView, leaf_table, outlook
+from bitfleet.aggregator.api.views.fleet import LeafView, Progress, StatusView, end_of_work, leaf_table, outlook
 from bitfleet.aggregator.api.views.models import (
     GainView,
     findings,
@@ -195,7 +195,7 @@ def _pretrained(status: StatusView, progress: Progress, *, verbose: bool) -> lis
     lines += dict.fromkeys(notes)
     is_waiting = not (progress.is_idle or progress.is_timed)
     now = status.activity if is_waiting else ""
-    lines += [now or f"{progress.title}. {outlook(progress)}".strip(), *progress.waits]
+    lines += [now or f"{progress.title}. {outlook(progress)}".strip(), *progress.waits, end_of_work(progress)]
     if verbose:
         left_out = [device for device in status.live if device.not_fine_tuning]
         lines += ["" if is_waiting else status.activity, *_rungs(status), *map(not_fine_tuning, left_out[:MOST_TOLD])]

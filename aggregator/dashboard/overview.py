@@ -10,7 +10,7 @@ from bitfleet.aggregator.api.queries.fleet import how_to_rate, privacy_view, sta
 from bitfleet.aggregator.api.queries.ladder import ladder_view
 from bitfleet.aggregator.api.queries.page import awaited_devices
 from bitfleet.aggregator.api.queries.rounds import round_views
-from bitfleet.aggregator.api.views.fleet import StatusView, leaf_table, outlook
+from bitfleet.aggregator.api.views.fleet import StatusView, end_of_work, leaf_table, outlook
 from bitfleet.aggregator.api.views.rounds import round_table
 from bitfleet.aggregator.dashboard.job_actions import undo_label
 from bitfleet.aggregator.dashboard.models import ladder_chart
@@ -55,7 +55,11 @@ def _work(status: StatusView) -> Variables:
     summary = outlook(status.progress) or status.activity
     texts = [status.activity, *(rung.text for rung in status.rungs if rung.code is not Why.UNUSED)]
     told = {"", summary, *status.progress.waits}
-    return {"work": summary, "rung_activities": [text for text in dict.fromkeys(texts) if text not in told]}
+    return {
+        "work": summary,
+        "end_of_work": end_of_work(status.progress),
+        "rung_activities": [text for text in dict.fromkeys(texts) if text not in told],
+    }
 
 
 def _versions(status: StatusView, advice: str) -> Variables:

@@ -343,7 +343,7 @@ def next_round(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:  # noq
         return found
     if rung.may_train and rung.candidate is None and fleet.paused is None and awaits_teacher(fleet, rung):
         return Wait(Why.AWAITS_TEACHER, rung.name)
-    run = _due_run(fleet, rung)
+    run = due_run(fleet, rung)
     if isinstance(run, Wait):
         return run
     base = rung.candidate or rung.released
@@ -374,7 +374,7 @@ def awaits_teacher(fleet: Snapshot, rung: RungState) -> bool:
         return False
     for each in (teacher, fleet.top) if teacher.shares_training else (teacher,):
         is_validated = each.candidate is not None and not each.candidate.is_in_training
-        if isinstance(_due_run(fleet, each), Run) and (is_validated or not _why_no_trainers(fleet, each)):
+        if isinstance(due_run(fleet, each), Run) and (is_validated or not _why_no_trainers(fleet, each)):
             return True
     return teacher.lacks_shared_layers
 
@@ -388,7 +388,7 @@ def _after_pause(paused: PausedRound, rung: RungState) -> Merge | Wait | None:
     return None if paused.rung == rung.name else Wait(Why.QUEUED, rung.name)
 
 
-def _due_run(fleet: Snapshot, rung: RungState) -> Run | Wait:  # noqa: PLR0911 (one reason after another)
+def due_run(fleet: Snapshot, rung: RungState) -> Run | Wait:  # noqa: PLR0911 (one reason after another)
     """Return the run that a rung needs, however long that has to wait, or say why it needs none."""
     if not rung.is_wanted:
         return Wait(Why.NOT_NEEDED, rung.name)
@@ -424,12 +424,12 @@ def _new_run(fleet: Snapshot, rung: RungState, released: Version) -> Run | Wait:
 def _why_not_yet(fleet: Snapshot, rung: RungState, run: Run) -> Wait | None:
     if rung.is_superseded or (rung.is_refit_due and not rung.failure):
         return Wait(Why.QUEUED, rung.name)
-    if rung.last_training is not None and (rest_s := _rest_s(fleet)) > 0:
+    if rung.last_training is not None and (rest_s := owed_rest_s(fleet)) > 0:
         return Wait(Why.RESTING, rung.name, seconds=rest_s, detail=run.kind.value)
     return None
 
 
-def _rest_s(fleet: Snapshot) -> float:
+def owed_rest_s(fleet: Snapshot) -> float:
     """Return how much longer the fleet rests. The rests of all rungs add up, and pass only while none is trained."""
     runs = [rung.last_training for rung in fleet.rungs if rung.last_training]
     owed_s = 0.0

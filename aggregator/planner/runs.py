@@ -31,6 +31,8 @@ ENOUGH_ROUNDS: Final = 12
 """A training that needs more rounds makes them longer first, since each costs every device an update."""
 GROWTH: Final = 0.25
 """A rung is trained again when the number of pictures has changed by this fraction, or there is a new class."""
+LEAST_RUN_S: Final = 60.0
+"""The fleet rests after a shorter run as after one of this length."""
 RETRY_S: Final = 86_400.0
 """A rung that is useless untrained is trained again this long after a training that was not released."""
 RATE: Final = 0.15
@@ -135,6 +137,10 @@ def next_run(last: LastRun | None, pictures: int, classes: int, *, is_useless: b
     if run.kind is not RunKind.FIRST or last.has_fixed_length or not (last.is_released and last.is_in_use):
         return None
     return run.second or (replace(run, kind=RunKind.REPEAT) if last.has_gained else None)
+
+
+def rest_after_s(took_s: float, training_share: float) -> float:
+    return max(LEAST_RUN_S, took_s) * (1 / training_share - 1)
 
 
 @dataclass(frozen=True, slots=True)

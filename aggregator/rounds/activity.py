@@ -8,11 +8,15 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import backbone, classes, quantizing, versions
-from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
 from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.rounds import closing, kinds, leaves, masked
 from bitfleet.aggregator.rounds.moves import ACCEPTING
+from bitfleet.aggregator.scheduler import ladder
+from bitfleet.aggregator.scheduler.ladder import status
+from bitfleet.aggregator.scheduler.ladder.activity import of_rungs
 from bitfleet.aggregator.scheduler.tasks import count_by_state, has_ended, newest_round, resumes_at, terms_of
+from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.tables import (
@@ -30,6 +34,7 @@ from bitfleet.common.number_formats import plural, span
 
 FEW: Final = 2
 """The maximum number of devices listed by name."""
+_IDLE: Final = "The next version is made when pictures, classes or devices change."
 
 
 def activity(session: JobSession, context: JobContext) -> str:
@@ -62,13 +67,31 @@ def _between_rounds(session: JobSession, context: JobContext) -> str:
             return "" if named else "The first round begins as soon as devices have pictures of two classes."
         coming = "Devices will now compute the new features." if model.version else "The first round is about to begin."
         return context.waits_for or coming
+    wait = quantizing.as_wait(context)
+    waiting = wait.sentence(context.job.rung_name) if wait else context.waits_for
+    return delivery(session) or waiting or queued(session, context) or _IDLE
+
+
+@once_per_reading
+def delivery(session: JobSession) -> str:
+    """Name a version that online devices have yet to install. Empty if there is none."""
     for row in versions.released(session).values():
         behind, running = _running(session, row)
         if behind:
             return f"Version {row.version} is on its way: {running} of {running + behind} devices run it."
-    wait = quantizing.as_wait(context)
-    waiting = wait.sentence(context.job.rung_name) if wait else context.waits_for
-    return waiting or "The next version is made when pictures, classes or devices change."
+    return ""
+
+
+def queued(session: JobSession, context: JobContext) -> str:
+    """Name work that is about to go on, between two rounds. Empty if there is none."""
+    if busy := next((each for each in of_rungs(session, context) if each.is_busy), None):
+        return busy.text
+    if context.paced_until > context.fleet.clock():  # the planner does not look for new labels meanwhile
+        in_use = {TOP_RUNG, *ladder.in_demand(session, context)}
+        for rung, row in versions.released(session).items():
+            if rung in in_use and status.assess_version(session, row, context).is_stale:
+                return Wait(Why.QUEUED, rung).sentence(context.job.rung_name)
+    return ""
 
 
 def _of_round(session: JobSession, context: JobContext, current: Round) -> str:

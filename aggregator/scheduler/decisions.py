@@ -12,6 +12,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import backbone, exports, quantizing, versions
 from bitfleet.aggregator.planner import next_work
+from bitfleet.aggregator.planner.backlog import backlog
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.next_work import Action, WorkPlan, next_action, reasons
 from bitfleet.aggregator.planner.rungs import choice, ranking
@@ -256,6 +257,8 @@ def _plan(view: FleetView, *, trains: bool) -> WorkPlan:
     view.context.waits = plan.waits
     if trains:
         view.context.reasons = reasons(fleet)
+        has_second_runs = bool(view.context.job.passes_per_picture)
+        view.context.backlog = backlog(fleet, view.context.fleet.clock(), has_second_runs=has_second_runs)
     for rung in plan.to_quantize:
         _quantize(view, rung)
     return plan

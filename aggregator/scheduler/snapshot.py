@@ -216,7 +216,7 @@ def _last_training(view: FleetView, rung: str, released: Model | None) -> LastRu
         if made is None or ladder.is_withdrawn(view.session, made) or not place.is_last:
             return None
     durations_s = ((row.closed_at or 0.0) - fine_tuning.began_at(view.session, row) for row in rounds[: place.done + 1])
-    took_s = max(wanted_sums.PACE_S, (place.done + 1) * fmean(durations_s))
+    took_s = max(runs.LEAST_RUN_S, (place.done + 1) * fmean(durations_s))
     age_s = abs(view.context.fleet.clock() - (last.closed_at or 0.0))
     terms = terms_of(last)
     trained_in = released.trained_in if released else []

@@ -162,7 +162,7 @@ def can_export(session: JobSession, row: Model) -> bool:
 def _awaited_work(view: FleetView, rung: str, row: Model | None, after: int | None) -> RungActivity | None:
     """Return what an export waits for. None if the rung is finished, or is usable and cannot get any further now."""
     name = row.rung if row else rung
-    doing = next(each for each in activity.of_rungs(view.session, view.context, [name]) if each.rung == name)
+    doing = next(each for each in activity.of_rungs(view.session, view.context, (name,)) if each.rung == name)
     if row is None or not _is_usable(view.session, row):
         return doing
     assessed = status.assess_progress(view, row)

@@ -1,18 +1,22 @@
 """Reads what a pretrained fleet is working on, and how long that will take."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from statistics import median
 from typing import Final, NamedTuple
 
 from sqlalchemy import select
 
+from bitfleet.aggregator.api.queries.end_of_work import work_left
 from bitfleet.aggregator.api.views.fleet import Progress
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import quantizing, versions
 from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.planner.runs import RunKind
 from bitfleet.aggregator.planner.waits import NAMED
+from bitfleet.aggregator.rounds import activity
 from bitfleet.aggregator.scheduler.ladder import fine_tuning
+from bitfleet.aggregator.scheduler.ladder.activity import of_rungs
 from bitfleet.aggregator.scheduler.ladder.fine_tuning import began_at, schedule_of
 from bitfleet.aggregator.scheduler.tasks import newest_round, resumes_at, terms_of
 from bitfleet.aggregator.storage import columns, entries, stored_rounds
@@ -52,6 +56,15 @@ class _Worker(NamedTuple):
 
 
 def progress_view(session: JobSession, context: JobContext) -> Progress:
+    now = _present_work(session, context)
+    if now.is_idle:
+        return now
+    tuning = fine_tuning.under_way(session)
+    step_s = tuning and _own_s(session, tuning, _working(session, tuning))
+    return replace(now, work_left=work_left(session, context, of_rungs(session, context), step_s))
+
+
+def _present_work(session: JobSession, context: JobContext) -> Progress:
     current = newest_round(session)
     if current is not None and current.state is RoundState.STARVED:
         return Progress("Waiting for devices")
@@ -68,11 +81,14 @@ def _between_rounds(session: JobSession, context: JobContext) -> Progress:
         return Progress("Paused")
     if running := quantizing.as_wait(context):
         return Progress("Quantizing the network", done=running.done)
+    if activity.delivery(session):
+        return Progress("Delivering a version")
     if (
         context.waits_for
         or resumes_at(context)
         or versions.candidates(session)
         or not versions.current(session).held_out
+        or activity.queued(session, context)
     ):
         return Progress("Waiting")
     return Progress("Up to date", is_idle=True)
@@ -84,8 +100,7 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
     name = with_pixels(rung, context.network_of(base.backbone))
     working = _working(session, current)
     start_at = began_at(session, current)
-    under_way = [each for each in working if each.report.progress >= _LEAST_PROGRESS]
-    own_s = max(((each.seen_at - start_at) / each.report.progress for each in under_way), default=None)
+    own_s = _own_s(session, current, working)
     saving = [each for each in working if each.report.is_saving_energy and current.kind == RoundCode.TUNE]
     waits = tuple(_waits(context, saving))
     usual_s = _usual_s(session, current, rung)
@@ -137,6 +152,13 @@ def _working(session: JobSession, current: Round) -> list[_Worker]:
         if report.task == task:
             found.append(_Worker(name, seen_at, report))
     return found
+
+
+def _own_s(session: JobSession, current: Round, working: Sequence[_Worker]) -> float | None:
+    """Return how long a round will take at the pace of its slowest device."""
+    start_at = began_at(session, current)
+    under_way = [each for each in working if each.report.progress >= _LEAST_PROGRESS]
+    return max(((each.seen_at - start_at) / each.report.progress for each in under_way), default=None)
 
 
 def _usual_s(session: JobSession, current: Round, rung: str) -> float | None:

@@ -13,8 +13,23 @@ from bitfleet.aggregator.api.views.models import EvaluationView, GainView, Runni
 from bitfleet.aggregator.api.views.rounds import round_state
 from bitfleet.aggregator.model_states import Deployed, RungActivity
 from bitfleet.aggregator.problems import Headline, Problem
-from bitfleet.common.number_formats import span
+from bitfleet.common.number_formats import plural, span
 from bitfleet.protocol.networks import PRETRAINED
+
+
+@dataclass(frozen=True, slots=True)
+class WorkLeft:
+    """The fine-tuning that remains.
+
+    Attributes:
+        runs: its runs, including the one under way.
+        left_s: the estimated time until the last one is validated; None until a round has been timed.
+        rest_s: the part of that time in which the fleet rests.
+    """
+
+    runs: int
+    left_s: float | None = None
+    rest_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +44,7 @@ class Progress:
         is_idle: whether there is nothing to do, or to wait for.
         waits: sentences on what holds up a round, or goes on beside it.
         left_out: the devices whose budgets keep them out of this round of training.
+        work_left: None if no fine-tuning remains that goes on by itself.
     """
 
     title: str
@@ -39,11 +55,24 @@ class Progress:
     is_idle: bool = False
     waits: tuple[str, ...] = ()
     left_out: tuple[str, ...] = ()
+    work_left: WorkLeft | None = None
 
 
 def outlook(progress: Progress) -> str:
     """Return the step and the time left, if the work ends by itself."""
     return f"{progress.step} {_time_left(progress.left_s)}".lstrip() if progress.is_timed else ""
+
+
+def end_of_work(progress: Progress) -> str:
+    """Say when all work will end. Empty if no fine-tuning remains."""
+    work = progress.work_left
+    if work is None:
+        return ""
+    runs = f"{plural(work.runs, 'run')} of fine-tuning"
+    if work.left_s is None:
+        return f"Still to do: {runs}. The end is known once a step has been timed."
+    rests = f", and {span(work.rest_s)} of rest" if work.rest_s >= 1 else ""
+    return f"All work should end in about {span(max(work.left_s, 1))}: {runs}{rests}."
 
 
 def _time_left(left_s: float | None) -> str:

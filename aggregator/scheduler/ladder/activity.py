@@ -14,6 +14,7 @@ from bitfleet.aggregator.scheduler import ladder, tasks
 from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, requests, stages
 from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
 from bitfleet.aggregator.storage import stored_devices, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.tables import FINISHED, Round, RoundCode
@@ -29,7 +30,8 @@ _BUSY: Final = frozenset(
 )
 
 
-def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ()) -> list[RungActivity]:
+@once_per_reading
+def of_rungs(session: JobSession, context: JobContext, also: tuple[str, ...] = ()) -> list[RungActivity]:
     """Describe the job's rungs from the top, and `also` these. Empty if it trains from scratch."""
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session)}
     requested = session.once(requests.requested_rungs)

@@ -14,7 +14,7 @@ from support.fleets.web_page import drawn
 from bitfleet.aggregator.api.queries.devices import device_detail
 from bitfleet.aggregator.api.queries.ladder import ladder_view
 from bitfleet.aggregator.api.queries.progress import progress_view
-from bitfleet.aggregator.api.views.fleet import Progress
+from bitfleet.aggregator.api.views.fleet import Progress, WorkLeft
 from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.models.export_set import Selection, collect_files
@@ -252,7 +252,7 @@ def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet:
     while not now().step:
         ladder.answer(device)
         ladder.fleet.run()
-    assert now() == Progress("Fine-tuning W8A8@8", "Step 1 of 4.", 0.0, is_timed=True, left_s=None)
+    assert now() == Progress("Fine-tuning W8A8@8", "Step 1 of 4.", 0.0, is_timed=True, work_left=WorkLeft(1))
 
     ladder.fleet.clock.pass_(20)
     (offer,) = device.take(Offer)
