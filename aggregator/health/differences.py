@@ -155,7 +155,8 @@ def _has_rounds(session: JobSession, context: JobContext) -> bool:
 def _of_files(session: JobSession, in_use: Collection[Model]) -> Iterator[Difference]:
     files = select(Export.precision, Export.digest).where(Export.version.in_([row.version for row in in_use]))
     right = [tuple(each) for each in session.execute(files)]
-    is_wrong = tuple_(Device.precision, Device.model_digest).not_in(right)
+    lacks_latest = Device.pinned_version.is_(None) & tuple_(Device.precision, Device.model_digest).not_in(right)
+    is_wrong = lacks_latest | ((Device.pinned_digest != "") & ~Device.has_pinned_file)
     is_compared = devices.belongs(session) & ((Device.status == Status.ONLINE.value) | columns.LACKS_ENERGY)
     rows = select(Device.id, Device.precision, Device.model_digest).where(is_compared, Device.precision != "", is_wrong)
     for name, precision, runs in session.execute(rows):

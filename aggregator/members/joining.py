@@ -247,7 +247,7 @@ def _enter(session: JobSession, fleet: FleetContext, device: str, public_key: by
 
 
 def _take_over(member: Device, public_key: bytes, now: float) -> None:
-    """Reassign a revoked device's name to a joining device, which keeps its display name, group and budgets.
+    """Reassign a revoked device's name to a joining device, which keeps its display name, group, budgets and pin.
 
     A fixed rung was chosen for the old board, and would win over the budget on the new one.
     """
@@ -355,6 +355,8 @@ def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
 def start_afresh(device: Device, job: str) -> None:
     """Put a device's row into a job, without what its old job has decided."""
     device.job = job
+    device.pin = None
+    device.pinned_file = None
     device.precision = ""
     device.reason = ""
     device.choice = DeviceChoice()

@@ -108,6 +108,11 @@ class Release:
         """Return the newest version that has a precision."""
         return session.once(current)
 
+    def on_offer(self, session: JobSession) -> list[int]:
+        """List the versions that devices get unless they are pinned."""
+        row = current(session)
+        return [self.to_run(session, row.version, row.precisions)]
+
     def needed(self, session: JobSession, row: Model) -> tuple[set[str], set[str]]:
         """Return the precisions at which a version needs a file, and those of them that can be exported now."""
         wanted = devices.precisions_in_use(session) & set(row.precisions)
@@ -157,6 +162,9 @@ class SolvedRelease(Release):
     def newest_for(self, session: JobSession, precision: str) -> Model:
         top = session.once(current)
         return top if precision in self.job.top_precisions else session.once(released).get(precision, top)
+
+    def on_offer(self, session: JobSession) -> list[int]:
+        return [row.version for row in released(session).values()]
 
     def needed(self, session: JobSession, row: Model) -> tuple[set[str], set[str]]:
         wanted = set(self.job.top_precisions)

@@ -6,6 +6,7 @@
     a round's trainers        `selection`, `team`         `exclusions`, `choose_team`, `select_devices`
     their bits                `bits.choice`               `coding_by_budgets`, `choose_rates`
     each device's rung        `rungs.choice`              `choose_rungs`, from a `RungSnapshot`
+    a pinned device's file    `pins`                      `strongest_pin`, `hold_of`
     a version's release       `judging`                   `judge`
 
 `inputs` says what these may read of a job and a device. `budgets` turns a device's budget into the limit for its day.

@@ -116,6 +116,7 @@ _IRRELEVANT_TO_CHOICE: Final = frozenset(
     {
         "session",
         "model_digest",
+        "is_pinned",
         "most_per_day",
         "offered_budget",
         "offered_training_budget",
@@ -200,6 +201,7 @@ class DeviceInfo(Record):
     score: str = ""
     validation_accuracy: float = 0.0
     levels: str = ""
+    is_pinned: bool = False
 
     @classmethod
     def of(cls, birth: Birth) -> Self:
@@ -367,6 +369,7 @@ class DeviceChoice(Record):
         barred: the rungs that it may not run.
         wants: the rungs that it runs or waits for, separated by spaces.
         waits_since: from when it has kept its rung only because the next one is being prepared.
+        is_untimed: whether its rung under a pin is a guess, and is chosen again once it has timed a model.
         backends: the backend for each precision; `backend` is that of the chosen one.
         most_per_day: how many pictures its camera can afford; 0 for all. Only older agents take it as a limit.
         program, fleet: the solver's result and the fleet's limits, if devices were decided together.
@@ -391,6 +394,7 @@ class DeviceChoice(Record):
     barred: Sequence[Alternative] = _list_of(Alternative.view)
     wants: str = ""
     waits_since: float = 0.0
+    is_untimed: bool = False
     savings: Sequence[Saving] = _list_of(Saving.view)
     ways: Sequence[TrainingPlan] = _list_of(TrainingPlan.view)
     backends: Mapping[str, str] = _EMPTY

@@ -138,9 +138,10 @@ def _named(names: Collection[str]) -> str:
 
 
 def _running(session: JobSession, row: Model) -> tuple[int, int]:
-    """Count the online devices on a version's rung that run another version, and those that run this one."""
+    """Count the online, unpinned devices on a version's rung that run another version, and those that run this one."""
     runs = Device.model_digest.in_(select(Export.digest).where(Export.of_job(session), Export.version == row.version))
-    there = select(runs, func.count()).where(devices.belongs(session), Device.status == "online").group_by(runs)
+    follows = devices.belongs(session) & Device.pinned_version.is_(None)
+    there = select(runs, func.count()).where(follows, Device.status == "online").group_by(runs)
     counts = {
         bool(is_new): count for is_new, count in session.execute(there.where(Device.precision.in_(row.precisions)))
     }

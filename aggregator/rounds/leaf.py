@@ -22,7 +22,7 @@ from bitfleet.aggregator.rounds import closing, kinds, leaves, opening, paths
 from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import ACCEPTING, changed, move
 from bitfleet.aggregator.rounds.rollback import abort
-from bitfleet.aggregator.scheduler import leaf_ladder
+from bitfleet.aggregator.scheduler import leaf_ladder, pinning
 from bitfleet.aggregator.scheduler.ladder import forgetting, requests
 from bitfleet.aggregator.scheduler.tasks import committed, mean_loss, terms_of, was_put_off
 from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState
@@ -41,7 +41,7 @@ def plan(context: JobContext, last: Round | None) -> bool:
         return False
     _adopt_settings(context, state)
     forgetting.follow_root(context, state.forgotten)
-    if _catch_up(context, root, state, is_new=last is None):
+    if pinning.follow_root(context, state) or _catch_up(context, root, state, is_new=last is None):
         return True
     with context.store.reading() as session:
         is_behind = versions.current(session).digest != state.versions[-1].digest  # its files are being fetched again
@@ -78,6 +78,8 @@ def unless_over(step: Step) -> Step:
 
     def checked(context: JobContext, current: Round) -> bool:
         state = _root(context).state(context.name)
+        if state is not None and pinning.follow_root(context, state):
+            return True
         given = state.round if state is not None else None
         if state is not None and current.state is RoundState.STARVED and state.versions[-1].number >= current.number:
             if not step(context, current):
@@ -111,6 +113,10 @@ def merge(context: JobContext, current: Round) -> bool:
     state = root.state(context.name)
     if state is None or not root.has_sum(context.name, current.number):
         return False
+    return pinning.follow_root(context, state) or _take_result(context, root, current, state)  # pins come first
+
+
+def _take_result(context: JobContext, root: RootClient, current: Round, state: JobState) -> bool:
     newest = state.versions[-1]
     given = state.round
     if newest.number == current.number:

@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, select, update
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.jobs import shared_job
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.models import backbone, classes, forgotten, scores, versions
+from bitfleet.aggregator.models import backbone, classes, forgotten, pins, scores, versions
 from bitfleet.aggregator.models.exports import kept_of
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
@@ -23,6 +23,7 @@ from bitfleet.aggregator.scheduler.ladder import fine_tuning
 from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView, Part
 from bitfleet.aggregator.storage import entries, stored_rounds
+from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
@@ -178,6 +179,9 @@ def state(context: JobContext) -> JobState:
         training = fine_tuning.under_way(session)
         stops_training = training is not None and fine_tuning.must_stop(session, context, training)
         spans = forgotten.spans_for_leaves(session)
+        shared = pins.shared(session)
+        numbers = {file.version for file in pins.files_in(shared.values())}
+        pinned = [_pinned(session, context.fleet.blobs, number) for number in sorted(numbers)]
     return JobState(
         fleet=context.fleet.topics.fleet,
         settings=shared_job.to_plain(context.job),
@@ -190,6 +194,8 @@ def state(context: JobContext) -> JobState:
         training=terms_of(training).first_round if training else 0,
         stops_training=stops_training,
         forgotten=list(spans.items()),
+        pins=shared,
+        pinned=pinned,
     )
 
 
@@ -210,6 +216,17 @@ def _version(session: JobSession, row: Model, files: list[ModelFile]) -> Version
         accuracies=row.accuracies,
         is_withdrawn=ladder.is_withdrawn(session, row),
         is_approved=row.is_approved,
+    )
+
+
+def _pinned(session: JobSession, blobs: BlobReader, number: int) -> Version:
+    """Leave out any file that is lost, which would keep the whole state from the leaves."""
+    row = session.get_one(Model, number)
+    files = [file for file in kept_of(session, number) if pins.is_available(blobs, file.digest)]
+    return replace(
+        _version(session, row, files),
+        digest=row.digest if pins.is_available(blobs, row.digest) else "",
+        held_out=row.held_out if pins.is_available(blobs, row.held_out) else "",
     )
 
 

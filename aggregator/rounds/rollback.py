@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import StrEnum
 from typing import Any
 
 from bitfleet.aggregator import devices
@@ -12,7 +13,7 @@ from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.jobs.pretrained.layout import has_layout
 from bitfleet.aggregator.merge.global_model import ModelError
-from bitfleet.aggregator.models import backbone, exports, forgotten, ratings, scores, versions
+from bitfleet.aggregator.models import backbone, exports, forgotten, pins, ratings, scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import kinds
@@ -111,6 +112,27 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
     return _make_candidate(context, old, file, why, ending)
 
 
+class Restored(StrEnum):
+    """What a restore has changed for the devices that follow the latest."""
+
+    FILE = "file"
+    """They get the old version's file."""
+    NOTHING = "nothing"
+    """Its backbone is the one in use, and the classifier follows today's labels."""
+    LAYERS = "layers"
+    """They get its backbone once the classifier has been solved again."""
+
+
+def what_was_restored(session: JobSession, number: int) -> Restored:
+    """Describe the result of `roll_back`, which has just returned this number."""
+    made = session.get_one(Model, number)
+    if not made.released:
+        return Restored.LAYERS
+    replaced = stored_models.released_before(session, made.rung, number)
+    is_same = replaced is not None and session.get_one(Model, replaced).digest == made.digest
+    return Restored.NOTHING if is_same else Restored.FILE
+
+
 def why_not_restorable(session: JobSession, old: Model) -> str:
     """Say what forbids a rollback to a released version, apart from missing files. Empty if nothing does."""
     if ladder.is_withdrawn(session, old):
@@ -207,6 +229,7 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
         forgotten.note_restored(session, old, made.version)
         session.add(made)
         session.flush()
+        pins.end_taught(session)
         exports.register(session, context, made.version, kept)
         if old.backbone:
             stages.retire(session, rung=old.rung if old.held_out else None)

@@ -32,7 +32,7 @@ from bitfleet.aggregator.scheduler.ladder import (
 )
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.scheduler.view import Due, FleetView, Step
-from bitfleet.aggregator.storage import entries, stored_devices
+from bitfleet.aggregator.storage import columns, entries, stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode
 
@@ -66,7 +66,9 @@ def apply(choices: Iterable[tuple[Device, Assignment]]) -> list[Device]:
     """Write the choices to the device rows, and return the rows that changed."""
     changed = []
     for device, new in choices:
-        if (new.precision, new.reason, new.choice.stored) != (device.precision, device.reason, device.choice.stored):
+        old = device.precision, device.reason, device.choice.stored, device.pinned_file
+        if (new.precision, new.reason, new.choice.stored, new.pinned) != old:
+            device.pinned_file = new.pinned
             device.precision = new.precision
             device.reason = new.reason
             device.choice = new.choice
@@ -100,22 +102,35 @@ def choose_all_again(session: JobSession, context: JobContext) -> set[str]:
 
 
 def choose_next_rungs(context: JobContext) -> bool:
-    """Choose and offer the rungs of a large fleet's next few devices. Return whether that was due."""
+    """Choose and offer the files of the next few devices, in a large fleet or after a pin. Return if that was due."""
     with context.store.reading() as session:
         after = entries.CHOSEN_UP_TO.get(session)
         if after is None:
             return False
         names = stored_devices.names_after(session, after, devices.PER_TURN)
     with context.store.transaction() as session:
-        if not names:
+        if names:
+            _choose_and_offer(session, context, Device.id.between(names[0], names[-1]))
+        if len(names) < devices.PER_TURN:
             entries.CHOSEN_UP_TO.delete(session)
-            return True
-        among = Device.id.between(names[0], names[-1])
-        _choose_again(session, context.job, devices.members(session, among))
-        for row in versions.released(session).values():
-            exports.offer_to_members(session, context, row.version, among=among)
-        entries.CHOSEN_UP_TO.put(session, names[-1])
+        else:
+            entries.CHOSEN_UP_TO.put(session, names[-1])
     return True
+
+
+def _choose_and_offer(session: JobSession, context: JobContext, among: columns.Condition) -> None:
+    rows = devices.members(session, among)
+    if not rows:
+        return
+    before = {row.id: row.pinned_file for row in rows}
+    assign(session, context.job, *rows)
+    session.flush()
+    repinned = [row for row in rows if row.pinned_file != before[row.id]]
+    for row in repinned:
+        exports.offer_model(session, context, row, is_overriding=True)
+    others = among & Device.id.not_in([row.id for row in repinned])
+    for version in versions.release_rule(context.job).on_offer(session):
+        exports.offer_to_members(session, context, version, among=others)
 
 
 def _choose_again(session: JobSession, job: Job, rows: Sequence[Device]) -> set[str]:

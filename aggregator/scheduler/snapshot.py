@@ -15,10 +15,11 @@ from sqlalchemy import func, select
 
 from bitfleet.aggregator import devices, draft
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.models import backbone, classes, quantizing, versions
+from bitfleet.aggregator.models import backbone, classes, pins, quantizing, versions
 from bitfleet.aggregator.planner import capabilities, runs
 from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
 from bitfleet.aggregator.planner.judging import Outcome
+from bitfleet.aggregator.planner.pins import Hold, hold_of
 from bitfleet.aggregator.planner.rungs.choice import Menu, Others, RungSnapshot
 from bitfleet.aggregator.planner.rungs.ladder import Ladder, LadderMenu
 from bitfleet.aggregator.planner.rungs.profiles import Profiles
@@ -267,28 +268,42 @@ def read_rungs(
 ) -> RungSnapshot:
     """Read what the choice for some devices depends on. Without a ladder, `model` replaces the current one."""
     shares_limits = job.chooses_together and not is_everyone
+    holds = _read_holds(session, job, rows)
+    pinned = {name: list(map(parse_rung, hold.rungs)) for name, hold in holds.items()}
     menu: Menu
     if job.rungs:
-        menu = _read_ladder_menu(session, job, rows)
+        menu = _read_ladder_menu(session, job, rows, pinned)
         others = session.once(read_plans).without(rows) if shares_limits else None
     else:
-        menu = _with_measurements(session, job, model or current_profiles(session, job), rows)
+        profiles = replace(model or current_profiles(session, job), pinned=pinned)
+        menu = _with_measurements(session, job, profiles, rows)
         others = _read_other_trainers(session, job, rows) if shares_limits else None
     budgets_j = {row.id: entries.TRAINING_BUDGET_J.look_up(session, row.id) for row in rows if row.info.backends}
-    return RungSnapshot(job, rows, menu, others, budgets_j)
+    return RungSnapshot(job, rows, menu, others, budgets_j, holds)
 
 
-def _read_ladder_menu(session: JobSession, job: Job, rows: Sequence[Device]) -> LadderMenu:
+def _read_holds(session: JobSession, job: Job, rows: Sequence[Device]) -> dict[str, Hold]:
+    holds = {}
+    for row in rows:
+        if pin := pins.holding(session, row):
+            possible = [rung for rung in pin.files if requests.can_be_given(job, row, rung)]
+            holds[row.id] = hold_of(pin, row, possible)
+    return holds
+
+
+def _read_ladder_menu(
+    session: JobSession, job: Job, rows: Sequence[Device], pinned: Mapping[str, Sequence[Precision]]
+) -> LadderMenu:
     able = [row for row in rows if capabilities.knows_network(job, row) and capabilities.runnable(row, [TOP])]
     fixed = {row.id: rung for row in able if (rung := requests.fixed_rung_of(job, row))}
-    also = frozenset(fixed.values()) | requests.still_run(job, able)
+    also = frozenset(fixed.values()).union(requests.still_run(job, able), *pinned.values())
     known = session.once(_known_ladders)
     if also not in known:
         unlisted = sorted(also - {TOP, *job.precisions}, key=str)
         statuses = status.of_rungs(session, job, map(str, unlisted))
         known[also] = Ladder.of(job, statuses, unlisted, partial(_awaits_first_run, session))
     is_metered = any(row.info.metered_mb_per_month for row in able)
-    return LadderMenu(known[also], fixed, session.once(_read_traffic) if is_metered else None)
+    return LadderMenu(known[also], fixed, pinned, session.once(_read_traffic) if is_metered else None)
 
 
 def _known_ladders(_: JobSession) -> dict[frozenset[Precision], Ladder]:

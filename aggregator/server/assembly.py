@@ -19,7 +19,7 @@ from bitfleet.aggregator.health.maintenance import conversion
 from bitfleet.aggregator.jobs import defaults, shared_job
 from bitfleet.aggregator.jobs.job import missing_plugins
 from bitfleet.aggregator.members import joining
-from bitfleet.aggregator.models import classes, deployed, evaluation, initial_model, ratings
+from bitfleet.aggregator.models import classes, deployed, evaluation, initial_model, pins, ratings
 from bitfleet.aggregator.rounds import closing, eligibility, kinds, leaf, leaves, new_features, opening
 from bitfleet.aggregator.scheduler import inherited, leaf_ladder
 from bitfleet.aggregator.storage import entries, state_dir
@@ -191,4 +191,5 @@ def _job_report(context: JobContext) -> LeafJob:
             stalled=closing.is_stalled(session, context, ready + for_ladder),
             ladder=ladder,
             gains=deployed.gains_here(session),
+            arrivals=pins.arrivals_here(session),
         )

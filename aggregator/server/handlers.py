@@ -13,7 +13,7 @@ from bitfleet.aggregator import devices, rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.members import joining, rollout
-from bitfleet.aggregator.models import classes, deployed, exports
+from bitfleet.aggregator.models import classes, deployed, exports, pins
 from bitfleet.aggregator.models.classes.lists import own_names
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
@@ -236,7 +236,8 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
         log.info("device %s has no usable label left, so its sums are deleted", device.id)
     _forget_other_energy(session, device, before)
     validation.take_from_birth(session, context, device)
-    if not device.choice.code or device.info.inputs_to_choice != before.inputs_to_choice:
+    has_new_inputs = device.info.inputs_to_choice != before.inputs_to_choice
+    if not device.choice.code or has_new_inputs or pins.is_outdated(session, device):
         decisions.assign(session, context.job, device)
     exports.offer_model(session, context, device)
     if returned or own_names(device) != named:

@@ -12,6 +12,7 @@ from pydantic import TypeAdapter
 from sqlalchemy import Select, bindparam, delete, select
 
 from bitfleet.aggregator.planner.flips import Decision
+from bitfleet.aggregator.planner.pins import Pin
 from bitfleet.aggregator.planner.records import Acceptances, Objection
 from bitfleet.aggregator.storage.queries import as_dict, once_per_reading
 from bitfleet.aggregator.storage.store import ONLY_READS, JobSession
@@ -187,7 +188,9 @@ NEXT_NETWORK: Final = _validated("next-network:", TypeAdapter(NextNetwork))
 PAST_MOVES: Final = Entry[list[tuple[int, dict[str, str]]]]("moves:")
 """The first version after each change of network, oldest first, with the `CREDIT` that applied until then."""
 CHOSEN_UP_TO: Final = Entry[str]("chosen-up-to:", str, str)
-"""While a large fleet's rungs are chosen again: the last device that has its rung. Empty before the first."""
+"""While rungs are chosen again in turns: the last device that has its rung. Empty before the first."""
+PINS: Final = _validated("pins:", TypeAdapter(dict[str, Pin]))
+"""By group; the job's own is under `aggregator.planner.pins.JOB`. A leaf has a copy of its root's."""
 REQUESTED_RUNGS: Final = Entry[dict[str, bool]]("requested-rungs:")
 REQUESTED_ONCE: Final = Entry[dict[str, bool]]("requested-once:")
 """By rung: whether it is to be fine-tuned."""

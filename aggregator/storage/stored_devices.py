@@ -91,10 +91,10 @@ def quarantined_names() -> Select[str]:
 
 
 @as_rows
-def evaluation_states(names: frozenset[str]) -> Select[str, str, str, str]:
-    """For each of the devices, return its `id`, its `precision`, and `source` and `rated` of its birth message."""
-    rows = select(Device.id, Device.precision, columns.SOURCE.label("source"), columns.RATED.label("rated"))
-    return rows.where(Device.id.in_(names))
+def evaluation_states(names: frozenset[str]) -> Select[str, str, int | None, str, str]:
+    """For each of the devices, return `id`, `precision`, `pinned_version`, and its birth's `source` and `rated`."""
+    of_birth = columns.SOURCE.label("source"), columns.RATED.label("rated")
+    return select(Device.id, Device.precision, Device.pinned_version, *of_birth).where(Device.id.in_(names))
 
 
 @as_set
@@ -134,6 +134,11 @@ def chosen_rungs() -> Select[str]:
 @as_set
 def fixed_rungs() -> Select[str]:
     return select(Device.fixed_rung).where(Device.fixed_rung > "", IS_MEMBER).distinct()
+
+
+@as_set
+def own_pins() -> Select[str]:
+    return select(Device.own_pin).where(Device.job == OWN_JOB, Device.own_pin > "").distinct()
 
 
 @as_set

@@ -250,6 +250,7 @@ class Birth:
         score, validation_accuracy: its answer to a task of scoring the `rated` classifiers on its present pictures.
         idle_w: the idle power that its owner has stated; 0 for none.
         levels: the scale of brightness of its pictures, such as `0..4096`; empty if none has more than eight bits.
+        is_pinned: whether it keeps its model and its own classifier unchanged, as a `ModelOffer` has told it to.
     """
 
     session: int = key(1, COUNT)
@@ -306,6 +307,7 @@ class Birth:
     idle_w: float = key(52, Real(0, 1000), default=0.0)
     frame_costs: tuple[FrameCost, ...] = key(53, Sequence(Record(FrameCost), MAX_RUNGS), default=())
     levels: str = key(54, Text(32), default="")
+    is_pinned: bool = key(56, Flag(), default=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -598,7 +600,7 @@ class ModelOffer:
     and a camera classifies at most that many pictures a day. `pictures` is as in `Offer`. An empty `backend` leaves
     that choice to the device. `budget` and `training_budget` are set by an operator, and replace the device's own.
     The joules per megabyte are those of the job's radio. With `labels_held_back`, the device does not adapt the model
-    to its labels.
+    to its labels. If the model `is_pinned`, the device's own classifier does not change either, until another offer.
     """
 
     version: int = key(1, ROUND)
@@ -617,6 +619,7 @@ class ModelOffer:
     sent_j_per_mb: float = key(14, ENERGY, default=0.0)
     received_j_per_mb: float = key(15, ENERGY, default=0.0)
     labels_held_back: bool = key(16, Flag(), default=False)
+    is_pinned: bool = key(17, Flag(), default=False)
 
 
 @dataclass(frozen=True, slots=True)

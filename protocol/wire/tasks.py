@@ -22,6 +22,8 @@ SAVING_ENERGY: Final = "training is paused until its budget has energy again"
 """Begins the `note` of a device's telemetry during such a pause."""
 KEEPS_BUDGET: Final = "keeps-budget"
 """Among `Birth.codecs`: the device keeps its budgets by itself (BF-230)."""
+PINS: Final = "pins"
+"""Among `Birth.codecs`: the device supports `ModelOffer.is_pinned` (BF-320)."""
 
 
 class TaskKind(Enum):

@@ -26,7 +26,7 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import credentials, display_names, joining
-from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.models import exports, pins
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.round_cost import stated_training_j
 from bitfleet.aggregator.scheduler import balance, decisions, energy_ledger, quarantine
@@ -328,6 +328,9 @@ def _set_group(session: JobSession, fleet: FleetContext, rows: Sequence[Device],
     for row in rows:
         row.group = group
     joining.welcome(session, fleet, [row for row in rows if joining.place(session, fleet, row)])
+    by_job = _by_job(session, fleet, rows)
+    repinned = [row for _, members in by_job for row in members if pins.is_outdated(session, row)]
+    _offer(session, fleet, _choose(session, fleet, repinned))
 
 
 def _change_one(session: JobSession, context: JobContext, row: Device, change: Change) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 from sqlalchemy import delete, func, select
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import backbone, ratings, versions
+from bitfleet.aggregator.models import backbone, pins, ratings, versions
 from bitfleet.aggregator.planner import runs
 from bitfleet.aggregator.planner.round_cost import COST_KNOWN_S
 from bitfleet.aggregator.scheduler import ladder
@@ -146,6 +146,7 @@ def _needed_versions(session: JobSession, context: JobContext) -> set[int]:
     """List the versions that are in use, that others are compared with, or that can still be restored or run."""
     in_use = versions.released_and_candidates(session)
     found = {0, backbone.origin(session).version, *(row.version for row in in_use)}
+    found.update(file.version for file in pins.all_files(session))
     found.update(file.version for row in in_use if (file := backbone.features_file(session, row.backbone)))
     for precision in (ratings.BY_DEVICES, *session.scalars(select(Export.precision).distinct())):
         compared = (ratings.best(session, precision), ratings.latest(session, precision))

@@ -4,7 +4,7 @@
                on its way to a device; files that devices run, and agents that can be rolled out; the base models of
                open tasks, and the steps to them; updates that may still be merged; the newest version of each rung,
                and their candidates; the round's candidate, and the
-               optimizer's memory; the last good version after a fall in accuracy
+               optimizer's memory; the last good version after a fall in accuracy; pinned versions
     the past   `keep_rounds` released models with their exports, and as many rejected candidates, newest first, within
                `keep_mb` together with the files in use
 
@@ -27,7 +27,7 @@ from sqlalchemy import delete, select
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.health.maintenance import pruning
-from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, versions
+from bitfleet.aggregator.models import backbone, base_models, forgotten, pins, ratings, versions
 from bitfleet.aggregator.rounds import leaves
 from bitfleet.aggregator.rounds.paths import may_wait
 from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, forgetting
@@ -139,6 +139,7 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
         for job in _each_job(session):
             recent = stored_models.newest_versions(session, count, only_released=True)
             past += _past(session, recent, count)
+            staying |= {digest: FileKind.MODEL for digest in _beside_pinned(session) if digest in sizes}
             staying |= in_use(session, fleet.jobs.get(job), keeps_all_versions=has_room and len(recent) != count)
     staying = _with_bases(fleet.blobs, staying)
     missing = frozenset(digest for digest in staying if digest and digest not in sizes)
@@ -150,6 +151,12 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
             break
         staying |= more
     return StoredFiles(sizes, staying, missing)
+
+
+def _beside_pinned(session: JobSession) -> list[str]:
+    """List the weights and classifiers of pinned versions. A pin works without them, so they may be gone."""
+    rows = (session.get(Model, file.version) for file in pins.all_files(session))
+    return [digest for row in rows if row is not None for digest in row.files]
 
 
 def all_in_use(fleet: FleetContext) -> Files:
@@ -190,6 +197,7 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
     found = dict.fromkeys(base_models.awaited(session), FileKind.BASE)
     found |= dict.fromkeys(stored_models.files_of_sums(session), FileKind.UPDATE)
     found |= dict.fromkeys(stored_models.files_of_quantized(session), FileKind.MODEL)
+    found |= {file.digest: FileKind.EXPORT for file in pins.all_files(session)}
     released = stored_models.newest_versions(session, 2, only_released=True)  # newer ones may all be candidates
     models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
     models = [model for model in models if not forgotten.is_withheld(session, model)]

@@ -63,6 +63,11 @@ def last_move(session: JobSession) -> int:
     return max((version for version, _ in _moves(session)), default=0)
 
 
+def moves_until(session: JobSession, version: int) -> int:
+    """Count a job's moves up to a version. Versions with the same count are of the same network."""
+    return sum(first <= version for first, _ in _moves(session))
+
+
 def _moves(session: JobSession) -> list[tuple[int, dict[str, str]]]:
     return entries.PAST_MOVES.get(session) or []
 

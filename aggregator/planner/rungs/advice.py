@@ -12,7 +12,7 @@ from bitfleet.aggregator.planner.inputs import DeviceState
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice, Saving
 from bitfleet.aggregator.planner.rungs import reasons
 from bitfleet.aggregator.planner.rungs.options import EQUAL, Common, Member
-from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code, at_least
+from bitfleet.aggregator.planner.rungs.reasons import PINNED, PREPARING, Code, at_least
 from bitfleet.protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
 from bitfleet.protocol.costs.cost_model import Source, daily_j
 from bitfleet.protocol.costs.limits import ENERGY
@@ -49,8 +49,13 @@ def _smallest_budget(device: DeviceState, choice: DeviceChoice, precision: str) 
     inferences = choice.inferences_per_day
     if budgets.paces_itself(device):
         inferences = min(max(1, inferences), LEAST_LOOKS) if budgets.sleeps(device) else LEAST_LOOKS
-    kept = choice.alternative(device.fixed_rung or _settled_on(device, choice, precision))
+    kept = choice.alternative(_held_at(device, choice, precision) or _settled_on(device, choice, precision))
     return _cheapest_budget(device, choice, [kept] if kept else choice.alternatives, inferences)
+
+
+def _held_at(device: DeviceState, choice: DeviceChoice, precision: str) -> str:
+    """Name the rung that an operator keeps a device at, by a pin or by fixing it."""
+    return precision if choice.code in PINNED else device.fixed_rung
 
 
 def _settled_on(device: DeviceState, choice: DeviceChoice, precision: str) -> str:
@@ -62,7 +67,7 @@ def _settled_on(device: DeviceState, choice: DeviceChoice, precision: str) -> st
 def _budget_without_loss(device: DeviceState, choice: DeviceChoice, precision: str) -> Advice | None:
     """Return the smallest budget for a rung that is close to the best. None unless the budget rules all of them out."""
     chosen = choice.alternative(precision)
-    if chosen is None or not chosen.lost_points or device.fixed_rung or choice.code in PREPARING:
+    if chosen is None or not chosen.lost_points or _held_at(device, choice, precision) or choice.code in PREPARING:
         return None
     accurate = [each for each in choice.alternatives if each.accuracy_source == "rated" and not each.lost_points]
     if not all(each.exceeds for each in accurate):
@@ -169,7 +174,7 @@ def clauses(device: DeviceState, named: RungNamer = str) -> list[str]:
     """Return the sentences that follow the reason for a device's choice."""
     choice = device.choice
     found = []
-    if device.fixed_rung and choice.is_made and device.fixed_rung != choice.wants:
+    if device.fixed_rung and choice.is_made and choice.code not in PINNED and device.fixed_rung != choice.wants:
         found.append(reasons.ignored_fixed_rung(named(device.fixed_rung)))
     if budgets.budget_of(device).is_mains:
         return found

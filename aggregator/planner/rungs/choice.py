@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 
 from bitfleet.aggregator.planner import budgets, capabilities
 from bitfleet.aggregator.planner.inputs import DeviceState, JobSettings
+from bitfleet.aggregator.planner.pins import Hold, PinnedFile
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice, TrainingPlan
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.options import (
@@ -97,6 +98,7 @@ class RungSnapshot:
     """The devices to choose for. `others` is None if these are all, or if the fleet has no shared limit.
 
     `training_budgets_j` are those that operators have set. They matter only where a device has several backends.
+    `holds` has the pinned devices, which the `menu` offers no other rungs.
     """
 
     job: JobSettings
@@ -104,6 +106,7 @@ class RungSnapshot:
     menu: Menu
     others: Others | None
     training_budgets_j: Mapping[str, float | None]
+    holds: Mapping[str, Hold]
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +117,7 @@ class Assignment:
     reason: str
     choice: DeviceChoice
     day: Day | None = None
+    pinned: PinnedFile | None = None
 
 
 def choose_rungs(fleet: RungSnapshot) -> list[Assignment]:
@@ -136,8 +140,26 @@ def choose_rungs(fleet: RungSnapshot) -> list[Assignment]:
     ]
     decisions = POLICIES[job.allocate]().choose(common, members)
     for device, member, decision in zip(able, members, decisions, strict=True):
-        assignments[device.id] = _assignment(menu.completed(decision, member, device, common), member, device)
-    return [assignments[device.id] for device in fleet.devices]
+        completed = menu.completed(decision, member, device, common)
+        if hold := fleet.holds.get(device.id):
+            completed = _as_pinned(completed, member, device, hold)
+        assignments[device.id] = _assignment(completed, member, device)
+    return [_with_file(assignments[device.id], device, fleet.holds.get(device.id)) for device in fleet.devices]
+
+
+def _as_pinned(decision: Decision, member: Member, device: DeviceState, hold: Hold) -> Decision:
+    option = decision.option
+    file = hold.file_for(device, str(option.precision))
+    if hold.is_untimed:
+        decision = with_choice(decision, DeviceChoice(is_untimed=True))
+    reason = Reason(Code.PINNED if file.digest else Code.PINNED_WITHOUT_FILE)
+    if hold.rungs and (broken := member.limits.broken(option.needs)):
+        reason = against(Code.PINNED_EXCEEDS, member, option, broken[0])
+    return with_reason(decision, replace(reason, detail=str(file.version)))
+
+
+def _with_file(assignment: Assignment, device: DeviceState, hold: Hold | None) -> Assignment:
+    return assignment if hold is None else replace(assignment, pinned=hold.file_for(device, assignment.precision))
 
 
 def why_no_precision(job: JobSettings, device: DeviceState, offered: Sequence[Precision]) -> NoPrecision:

@@ -97,7 +97,7 @@ class Place:
 
 @dataclass(frozen=True)
 class Ladder:
-    """The job's `listed` rungs, and any others that are fixed for devices, or that they still run."""
+    """The job's `listed` rungs, and any others that are fixed or pinned for devices, or that they still run."""
 
     job: JobSettings
     statuses: Mapping[str, RungStatus]
@@ -147,14 +147,27 @@ class Ladder:
         if fixed is not None:
             runnable = list(dict.fromkeys([*runnable, fixed]))
             objections = _overruled(objections, str(fixed), runs)
-        usable = [each for each in runnable if str(each) not in objections] or [TOP]
-        usable.sort(key=lambda each: -self.expected[str(each)].accuracy)
+        usable = self._by_accuracy([each for each in runnable if str(each) not in objections] or [TOP])
         worse = self.beats.get(runs, frozenset())
         may_stay = (
             runs in self.expected and runs not in objections and capabilities.runnable(device, [parse_rung(runs)])
         )
         own = parse_rung(runs) if may_stay else None
         return Place(runnable, usable, objections, worse, str(fixed or ""), own)
+
+    def pinned_place_of(self, device: DeviceState, rungs: Sequence[Precision]) -> Place:
+        """One pinned rung is like a fixed one whose file is ready. Among several, the device's limits decide."""
+        names = {str(rung) for rung in rungs}
+        if len(rungs) == 1:
+            place = self.place_of(device, rungs[0])
+            objections = {name: why for name, why in place.objections.items() if name not in names}
+            return replace(place, usable=self._by_accuracy([*place.usable, *rungs]), objections=objections)
+        place = self.place_of(device, None)
+        usable = [each for each in rungs if str(each) not in place.objections] or rungs
+        return Place(rungs, self._by_accuracy(usable), objections={}, worse=frozenset(), fixed="", own=None)
+
+    def _by_accuracy(self, rungs: Sequence[Precision]) -> list[Precision]:
+        return sorted(dict.fromkeys(rungs), key=lambda each: -self.expected[str(each)].accuracy)
 
     def is_only_ahead(self, name: str, runs: str) -> bool:
         """Whether a rung has been fine-tuned, while the first run of the one that a device `runs` is still to end."""
@@ -172,10 +185,17 @@ class Ladder:
 
 @dataclass(frozen=True)
 class LadderMenu:
-    """A `choice.Menu`. `fixed` has the rungs that operators have chosen. `traffic` is None without a metered device."""
+    """A `choice.Menu`.
+
+    Attributes:
+        fixed: the rungs that operators have chosen.
+        pinned: the rungs that pins leave to devices, which win over those.
+        traffic: None without a metered device.
+    """
 
     ladder: Ladder
     fixed: Mapping[str, Precision]
+    pinned: Mapping[str, Sequence[Precision]]
     traffic: Traffic | None
     _places: dict[str, Place] = field(default_factory=dict)
 
@@ -214,7 +234,11 @@ class LadderMenu:
         return _with_pace(decision, member, budgets.for_answers_j(device), reading_mj)
 
     def _place_of(self, device: DeviceState) -> Place:
-        if device.id not in self._places:
+        if device.id in self._places:
+            return self._places[device.id]
+        if rungs := self.pinned.get(device.id):
+            self._places[device.id] = self.ladder.pinned_place_of(device, rungs)
+        else:
             self._places[device.id] = self.ladder.place_of(device, self.fixed.get(device.id))
         return self._places[device.id]
 

@@ -154,7 +154,7 @@ def member_of(job: JobSettings, device: DeviceState, operators_training_j: float
     # Another backend may well take a tenth of the energy.
     comparable_mj = {at: mj for at, mj in last.history_mj.items() if last.backends.get(at) == backends.get(at)}
     believed = measurements.filter_measurements(costs, comparable_mj, job.rung_name)
-    is_passing = last.code in {*PREPARING, Code.FIXED_EXCEEDS}
+    is_passing = last.code in {*PREPARING, Code.FIXED_EXCEEDS, Code.PINNED_EXCEEDS}
     return Member(
         name=device.id,
         precisions=(),

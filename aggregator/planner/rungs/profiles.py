@@ -39,6 +39,7 @@ class Profiles:
         is_over: whether the job has finished its last round.
         rated: the accuracies of the latest exports, by precision.
         training_mj: what a pass over a picture has taken each device, if budgets must cover rounds.
+        pinned: the precisions that pins leave to devices.
     """
 
     job: JobSettings
@@ -46,12 +47,15 @@ class Profiles:
     is_over: bool
     rated: Mapping[str, Sequence[float]] = field(default_factory=dict)
     training_mj: Mapping[str, tuple[float, Source]] = field(default_factory=dict)
+    pinned: Mapping[str, Sequence[Precision]] = field(default_factory=dict)
 
     def with_accuracies(self, common: Common) -> Common:
         return replace(common, accuracy=expected(self.job.precisions, self.rated), beats=beaten(self.rated))
 
     def offered_to(self, device: DeviceState) -> Sequence[Precision]:
         """A device that cannot train a profile needs a trained one: the steps of another make a poor model."""
+        if pinned := self.pinned.get(device.id):
+            return [precision for precision in self.job.precisions if precision in pinned]
         trains = capabilities.trains_everything(self.job, device) and not self.job.trains_classifier_alone
         if self.trained and (self.is_over or not trains):
             return [precision for precision in self.job.precisions if str(precision) in self.trained]

@@ -40,6 +40,9 @@ class Code(StrEnum):
     FIXED = "fixed"
     FIXED_EXCEEDS = "fixed-exceeds"
     AWAITS_FIXED = "awaits-fixed"
+    PINNED = "pinned"
+    PINNED_EXCEEDS = "pinned-exceeds"
+    PINNED_WITHOUT_FILE = "pinned-without-file"
     FLEET_NEEDS = "fleet-needs"
     FLEET_PREFERS_OTHERS = "fleet-prefers-others"
     FLEET_EXCEEDED = "fleet-exceeded"
@@ -47,6 +50,7 @@ class Code(StrEnum):
 
 PREPARING: Final = frozenset({Code.UNTIMED, Code.TRIAL, Code.AWAITS, Code.AWAITS_CLOSER, Code.AWAITS_FIXED})
 """The device is not on its final rung, so any advice would be premature."""
+PINNED: Final = frozenset({Code.PINNED, Code.PINNED_EXCEEDS, Code.PINNED_WITHOUT_FILE})
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +62,7 @@ class Reason:
         limits: the names of the limits that matter. `needed` and `allowed` are in the unit of the first.
         is_predicted: whether `needed` is from a prediction.
         count: a number of devices or of pictures.
-        detail: why the device does not run `rung`, or the names of accelerators.
+        detail: why the device does not run `rung`, the names of accelerators, or its pinned version.
     """
 
     code: Code
@@ -150,6 +154,9 @@ _SENTENCES: Final[Mapping[Code, str]] = {
     Code.FIXED: "an operator has fixed this rung",
     Code.FIXED_EXCEEDS: "an operator has fixed this rung, which needs {needed} and exceeds {limit}",
     Code.AWAITS_FIXED: "an operator has fixed {rung}, which is being prepared",
+    Code.PINNED: "an operator has pinned it to version {detail}",
+    Code.PINNED_EXCEEDS: "an operator has pinned it to version {detail}, which needs {needed} and exceeds {limit}",
+    Code.PINNED_WITHOUT_FILE: "it can run no file of the pinned version {detail}, and gets no other",
     Code.FLEET_NEEDS: "the fleet needs {count:,} or more devices at this precision (min_per_precision)",
     Code.FLEET_PREFERS_OTHERS: "{rung} fits its own limits, but the fleet's limit leaves too little for it",
     Code.FLEET_EXCEEDED: "the fleet's limit leaves {allowed}, but its devices need at least {needed}",

@@ -145,9 +145,9 @@ class Train(WeightKind, MainKind):
         return {}
 
     def why_unable(self, job: Job, device: Device) -> str:
-        """Training only the classifier needs no codec."""
+        """Training only the classifier needs no codec, but the features of the installed model."""
         if not capabilities.trains_everything(job, device):
-            return ""
+            return "" if device.pinned_version is None else "it is pinned, and could train only on the newest version"
         codecs = set(device.info.codecs)
         recipes = (Recipe.parse(usable_recipe(recipe, codecs)) for recipe in job.all_recipes)
         of_recipe = min((recipe.stages - codecs for recipe in recipes), key=len)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.models import backbone, classes, forgotten, scores, versions
+from bitfleet.aggregator.models import backbone, classes, forgotten, pins, scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, stages
@@ -32,6 +32,7 @@ class Forgotten:
         before: the newest version from before those rounds; None if there is none, or no such round.
         rungs: those that were trained with its updates, and return to the pretrained network.
         first_version: the oldest version that it may have taught; None if there is none.
+        ended_pins: how many pins of the job, its groups and its devices have ended, because it has taught their files.
     """
 
     pictures: int
@@ -39,6 +40,7 @@ class Forgotten:
     before: int | None
     rungs: tuple[str, ...] = ()
     first_version: int | None = None
+    ended_pins: int = 0
 
 
 def delete_sums(session: JobSession, context: JobContext, member: Device) -> int:
@@ -81,16 +83,20 @@ def forget(session: JobSession, context: JobContext, member: Device) -> Forgotte
     jobs = stored_tasks.jobs_with_updates(session, member.id)
     rungs = list[str]()
     first_versions = dict[str, int | None]()
+    ended_pins = 0
     for job in sorted(jobs):
         session.enter(job)
         if versions.current(session).backbone:
             rungs += _withdraw_updates(session, context.fleet, member.id)
+        pins_before = pins.count_in_force(session)
         first_versions[job] = _withhold_taught(session, context.fleet, member.id)
+        ended_pins += pins_before and pins_before - pins.count_in_force(session)
     entries.DEVICE_FORGOTTEN_AT.put(session, context.fleet.clock(), member.id)
     session.enter(context.name)
     trained = stored_tasks.rounds_that_merged(session, member.id, RoundCode.TRAIN, RoundCode.CALIBRATE, RoundCode.VOTE)
     before = stored_models.released_before(session, TOP_RUNG, trained[0]) if trained else None
-    return Forgotten(pictures, len(trained), before, tuple(dict.fromkeys(rungs)), first_versions.get(context.name))
+    first_version = first_versions.get(context.name)
+    return Forgotten(pictures, len(trained), before, tuple(dict.fromkeys(rungs)), first_version, ended_pins)
 
 
 def _withhold_taught(session: JobSession, fleet: FleetContext, device: str) -> int | None:
@@ -106,6 +112,7 @@ def _withhold_from(session: JobSession, fleet: FleetContext, first: int) -> None
     """Withhold all versions from `first` on. The newest needs a successor even if the sums are as before."""
     job = session.job or MAIN
     forgotten.add_spans(session, {forgotten.newest_version(session): first})
+    pins.end_taught(session)
     if fleet.root is None and versions.current(session).backbone:
         _solve_again(session, fleet, [job])
     if context := fleet.jobs.get(job):
@@ -188,6 +195,8 @@ def follow_root(context: JobContext, reported: Sequence[tuple[int, int]]) -> Non
     if found != known:
         with context.store.transaction() as session:
             entries.FORGOTTEN_AT_ROOT.put(session, found)
+            session.flush()
+            pins.end_taught(session)
         context.tidied_after = -1
 
 

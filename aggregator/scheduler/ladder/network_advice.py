@@ -65,7 +65,7 @@ def may_help(job: Job, row: Device) -> bool:
 
 def _fits_no_rung(row: Device) -> bool:
     """A fixed rung says nothing about the others."""
-    return bool(advice.unmet_limits(row)) and not row.fixed_rung
+    return bool(advice.unmet_limits(row)) and not row.fixed_rung and row.pinned_version is None
 
 
 def _fits(job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterator[str]:

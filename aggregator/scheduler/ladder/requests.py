@@ -53,10 +53,14 @@ def why_unable_to_run(job: Job, device: Device, rung: Precision) -> str:
 
 def fixed_rung_of(job: Job, device: Device) -> Precision | None:
     """Return a device's fixed rung, unless the device or the job has changed so that it cannot run that."""
-    if not (device.fixed_rung and _is_possible(job, device.fixed_rung)):
-        return None
-    rung = parse_rung(device.fixed_rung)
-    return None if why_unable_to_run(job, device, rung) else rung
+    is_valid = device.fixed_rung and can_be_given(job, device, device.fixed_rung)
+    return parse_rung(device.fixed_rung) if is_valid else None
+
+
+def can_be_given(job: Job, device: Device, rung: str) -> bool:
+    """Whether the job can plan for a rung, and the device can run it."""
+    is_possible = _is_possible(job, rung) if job.rungs else rung in map(str, job.precisions)
+    return is_possible and not why_unable_to_run(job, device, parse_rung(rung))
 
 
 def unlisted_fixed_rungs(session: JobSession, job: Job) -> set[str]:

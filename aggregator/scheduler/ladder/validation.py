@@ -180,14 +180,15 @@ def evaluating(session: JobSession, context: JobContext, model: Model) -> set[st
     last = scores.of_backbone(session, model.backbone)
     names = {device for device, measured in last.items() if measured.is_unasked and measured.version < model.version}
     states = stored_devices.evaluation_states(session, frozenset(last)) if names else ()
-    names &= {state.id for state in states if state.precision == model.rung and state.rated != model.held_out}
+    following = (state for state in states if state.precision == model.rung and state.pinned_version is None)
+    names &= {state.id for state in following if state.rated != model.held_out}
     return names and names & stored_devices.online_members(session).keys()
 
 
 def take_from_birth(session: JobSession, context: JobContext, device: Device) -> None:
     """Renew a device's score from its evaluation of the installed model. A leaf only copies its root's scores."""
     info = device.info
-    if not info.score or device.quarantined or not context.fleet.peers.evaluates_versions:
+    if not info.score or info.is_pinned or device.quarantined or not context.fleet.peers.evaluates_versions:
         return
     model = session.once(versions.released).get(device.precision)
     if model is None or model.held_out != info.rated or device.id not in scores.stored_for(session, model.backbone):

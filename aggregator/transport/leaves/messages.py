@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from pydantic import TypeAdapter
 
+from bitfleet.aggregator.planner.pins import Arrival, Pin
 from bitfleet.protocol.classifier.gain import Gain
 from bitfleet.protocol.model.method import trained_network
 
@@ -49,7 +50,7 @@ class Version:
     @property
     def digests(self) -> list[str]:
         """The digests of the model, its ONNX files and its held-out classifiers."""
-        return [self.digest, *(file.digest for file in self.files), *filter(None, [self.held_out])]
+        return list(filter(None, [self.digest, *(file.digest for file in self.files), self.held_out]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +162,7 @@ class JobState:
         stops_training: whether the unfinished tasks of that round are cancelled.
         forgotten: the last and first version of each span that is withheld (`aggregator.models.forgotten`).
         patches: the files that come as patches, each with the digests of its base and its patch.
+        pins, pinned: the pins of the job and its groups, and their versions with those files that the root still has.
     """
 
     fleet: str
@@ -175,6 +177,8 @@ class JobState:
     training: int = 0
     stops_training: bool = False
     forgotten: list[tuple[int, int]] = field(default_factory=list)
+    pins: dict[str, Pin] = field(default_factory=dict)
+    pinned: list[Version] = field(default_factory=list)
 
     @property
     def exchanged(self) -> set[str]:
@@ -184,7 +188,7 @@ class JobState:
     @property
     def digests(self) -> set[str]:
         """All files that leaves need."""
-        parts = *self.versions, *self.rungs, *self.trials, self.round
+        parts = *self.versions, *self.rungs, *self.trials, *self.pinned, self.round
         return {digest for each in parts if each is not None for digest in each.digests}
 
 
@@ -269,6 +273,7 @@ class LeafJob:
         stalled: whether it has lost the devices that it needs to submit a sum.
         ladder: None if the job has no ladder.
         gains: what its devices gain from the fleet (`aggregator.models.deployed.here`).
+        arrivals: its pinned devices.
     """
 
     devices: int
@@ -279,6 +284,7 @@ class LeafJob:
     stalled: bool = False
     ladder: LeafLadder | None = None
     gains: list[Gain] = field(default_factory=list)
+    arrivals: list[Arrival] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from hashlib import sha256
 from typing import Any, ClassVar, Final, Literal
 
 from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.planner.pins import Arrival
 from bitfleet.aggregator.planner.waits import Wait
 from bitfleet.aggregator.roles import GIVEN, Actor, Role
 from bitfleet.aggregator.transport.leaves.messages import LeafJob, LeafLadder, LeafReport
@@ -111,6 +112,10 @@ class Peers:
 
     def gains(self, job: str) -> list[Gain]:
         return [found for each in self._of(job) for found in each.gains]
+
+    def arrivals(self, job: str) -> list[Arrival]:
+        """Return the counts of the leaves' pinned devices."""
+        return [found for each in self._of(job) for found in each.arrivals]
 
     def judged(self, job: str) -> list[dict[str, Any]]:
         """Return the evaluations of models by the leaves' devices."""

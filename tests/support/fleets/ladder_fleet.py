@@ -23,7 +23,7 @@ from bitfleet.protocol.model.method import STORED, TUNE
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status, Telemetry
 from bitfleet.protocol.wire.spending import BudgetUse
-from bitfleet.protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, REMEMBERS_FOLDS, SHARED
+from bitfleet.protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, PINS, REMEMBERS_FOLDS, SHARED
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""
@@ -115,6 +115,7 @@ class Ladder:
                     "backend": model.backend,
                     "offered_budget": model.budget,
                     "offered_training_budget": model.training_budget,
+                    "is_pinned": model.is_pinned and PINS in device.birth["codecs"],
                 }
                 device.say_birth(model_digest=model.digest, **repeated)
             while device.has_offer and name not in self.silent:

@@ -66,6 +66,11 @@ LATER_COLUMNS = (
     "devices.has_own_budget",
     "devices.keeps_budget",
     "devices.knows_rungs",
+    "devices.own_pin",
+    "devices.pinned_version",
+    "devices.pinned_digest",
+    "devices.knows_pins",
+    "devices.holds_pin",
 )
 LATER_INDEXES = (
     "updates_device_received_at",
@@ -93,6 +98,8 @@ LATER_INDEXES = (
     "devices_energy",
     "devices_pictures",
     "devices_budgets",
+    "devices_own_pins",
+    "devices_arrivals",
 )
 
 
