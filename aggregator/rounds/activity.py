@@ -16,6 +16,7 @@ from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import status
 from bitfleet.aggregator.scheduler.ladder.activity import of_rungs
 from bitfleet.aggregator.scheduler.tasks import count_by_state, has_ended, newest_round, resumes_at, terms_of
+from bitfleet.aggregator.storage import stored_devices
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_tasks import OPEN_TASKS
@@ -75,6 +76,8 @@ def _between_rounds(session: JobSession, context: JobContext) -> str:
 @once_per_reading
 def delivery(session: JobSession) -> str:
     """Name a version that online devices have yet to install. Empty if there is none."""
+    if behind := stored_devices.count_awaiting_pin(session):
+        return f"A pinned version is on its way to {plural(behind, 'device')}."
     for row in versions.released(session).values():
         behind, running = _running(session, row)
         if behind:

@@ -141,6 +141,13 @@ def own_pins() -> Select[str]:
     return select(Device.own_pin).where(Device.job == OWN_JOB, Device.own_pin > "").distinct()
 
 
+@as_first
+def count_awaiting_pin() -> Select[int]:
+    """Count the online members that have yet to run their pinned file."""
+    is_pinned = (Device.pinned_version >= 0) & (Device.pinned_digest != "")  # the index begins with the version
+    return select(func.count()).where(IS_MEMBER, _IS_ONLINE, is_pinned, ~Device.has_pinned_file)
+
+
 @as_set
 def rungs_being_installed() -> Select[str]:
     """Name the rungs of online members that still run another one, or have yet to time their first."""

@@ -92,6 +92,8 @@ class Evaluator:
     @property
     def _wanted(self) -> Evaluation | None:
         judgement = self._installed
+        if self._models.runtime.is_pinned:
+            return judgement if self.is_pending else None
         is_provisional = judgement and judgement.answers is None and self._own and self._own.is_provisional
         return judgement if self.is_pending or self._has_new_pictures or is_provisional else None
 
@@ -104,6 +106,8 @@ class Evaluator:
     def adapt_offered(self, offer: ModelOffer, file: Path | bytes, *, lacks_energy: bool) -> PersonalClassifier | None:
         """Return the classifier to install with a file, so that answers do not change twice. Runs on the worker."""
         own = self._own
+        if offer.is_pinned:
+            return self._for_pin(offer, file, lacks_energy=lacks_energy)
         if own is None or not (own.changes_answers and offer.held_out):
             return None
         try:
@@ -115,6 +119,28 @@ class Evaluator:
         except Exception as error:  # noqa: BLE001 (library errors too; the evaluation adapts it later)
             log.warning("device %s: cannot adapt version %d yet: %s", self._device.name, offer.version, error)
             return None
+
+    def _for_pin(self, offer: ModelOffer, file: Path | bytes, *, lacks_energy: bool) -> PersonalClassifier | None:
+        """Return the classifier that the device had with this file before. A newer file is adapted once, beforehand.
+
+        Any other runs as it is: an owner who goes back wants to be rid of what was learned since.
+        """
+        runtime = self._models.runtime
+        if runtime.kept.has(offer.digest.hex()):
+            return runtime.kept.read(offer.digest.hex())
+        own = self._own
+        record = self._device.journal.record
+        config = self._device.config
+        can_learn = own is not None or (config.personal and config.data and record.samples and record.classes)
+        if not (can_learn and offer.held_out and runtime.current and runtime.current.version < offer.version):
+            return None
+        data = file if isinstance(file, bytes) else file.read_bytes()
+        try:
+            if not lacks_energy:
+                return self._adapt_first(offer, data)
+        except Exception as error:  # noqa: BLE001 (library errors too; the pin must not wait for that)
+            log.warning("device %s: cannot adapt the pinned version %d: %s", self._device.name, offer.version, error)
+        return own and carry_over(own, model_path(self._models.folder, runtime.current.digest).read_bytes(), data)
 
     def _adapt_first(self, offer: ModelOffer, data: bytes) -> PersonalClassifier | None:
         held_out = self._fetch_classifiers(facts_in(data), offer.held_out.hex(), offer.held_out_bytes)
@@ -132,7 +158,7 @@ class Evaluator:
         record = self._context.journal.record
         config = self._device.config
         judgement = self._installed
-        if judgement is None or self._context.worker.busy or self._is_looking:
+        if judgement is None or self._context.worker.busy or self._is_looking or self._models.runtime.is_pinned:
             return
         personal = self._models.runtime.serving.session.personal
         if not config.personal or config.data is None:
@@ -216,8 +242,8 @@ class Evaluator:
     def _evaluate(self, wanted: Evaluation, *, lacks_energy: bool) -> TrainingResult:
         """Compute the installed model's confusion counts. Runs on the worker thread.
 
-        With `personal`, these are of the device's own classifier, which is used from now on. Raises TrainerError,
-        or ModelRefused if the model does not run with it.
+        With `personal`, these are of the device's own classifier, which is used from now on unless the model is pinned.
+        Raises TrainerError, or ModelRefused if the model does not run with it.
         """
         slot = self._models.runtime.require_current()
         file = model_path(self._models.folder, wanted.model)
@@ -226,6 +252,8 @@ class Evaluator:
         record = self._device.journal.record
         request = self._request(file, slot.architecture, self._file, record.fleet_pictures)
         request = replace(request, lacks_energy=lacks_energy, labels_held_back=record.labels_held_back)
+        if slot.is_pinned:
+            return self._learn(request, TIMEOUT_S, adapts=self._own is not None)[0]
         result, own = self._learn(request, TIMEOUT_S)
         self._models.runtime.personalize(own)
         if own is not None and own.has_guesses:
@@ -242,10 +270,12 @@ class Evaluator:
             file, config.data, result, classes, names, held_out=held_out, fleet_pictures=fleet_pictures
         )
 
-    def _learn(self, request: FeaturesRequest, timeout_s: float) -> tuple[TrainingResult, PersonalClassifier | None]:
+    def _learn(
+        self, request: FeaturesRequest, timeout_s: float, *, adapts: bool = True
+    ) -> tuple[TrainingResult, PersonalClassifier | None]:
         personal = self._work.folder / "personal"
         personal.unlink(missing_ok=True)
-        request = replace(request, personal=personal if self._device.config.personal else None)
+        request = replace(request, personal=personal if adapts and self._device.config.personal else None)
         result = compute(self._work, request, timeout_s, self._on_progress).result
         own = PersonalClassifier.read(personal)
         if own is not None:

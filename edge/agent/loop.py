@@ -384,6 +384,7 @@ class Agent:
                 self._check_gates()
                 if not self._is_resting():  # tasks and the camera check the file before they read it
                     self._model_update.verify_if_due()
+                self._model_update.follow_pin()
                 self._model_update.follow_backend()
                 self._scheduler.take_step()
             if not worker.busy:

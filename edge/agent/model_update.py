@@ -46,6 +46,7 @@ class ModelUpdate:
         self._context = context
         self._models = models
         self._backends = backends
+        self._newest: ModelOffer | None = None
         self._offer: ModelOffer | None = None
         self._downloaded: tuple[ModelOffer, Path | bytes] | None = None
         self.is_measuring = False
@@ -58,6 +59,7 @@ class ModelUpdate:
         self._verify_at_s = time.monotonic()
 
     def on_offer(self, offer: ModelOffer) -> None:
+        self._newest = offer
         self._offer = offer
         self._due_s = 0.0
         self._pause_s = RETRY_S
@@ -85,6 +87,29 @@ class ModelUpdate:
             self.is_fetching = True
             self._context.fetcher.run(lambda: self.fetch(offer), lambda future: self._on_fetched(offer, future))
 
+    def follow_pin(self) -> None:
+        """Pin or release the running model, or drop a download that a pin has overtaken. The worker must be free."""
+        offer = self._newest
+        if offer is None:
+            return
+        if self._downloaded is not None and self._downloaded[0].digest == offer.digest:
+            self._downloaded = offer, self._downloaded[1]
+        elif offer.is_pinned:
+            self._downloaded = None
+        runtime = self._models.runtime
+        if offer.digest != runtime.digest or offer.is_pinned == runtime.is_pinned:
+            return
+        if not offer.is_pinned:  # first, so that a kill cannot leave it released, but never adapted
+            self._evaluate_again()
+        runtime.set_pinned(is_pinned=offer.is_pinned)
+        state = "is pinned to" if offer.is_pinned else "is no longer pinned to"
+        log.info("device %s: %s model version %d", self._context.device.name, state, offer.version)
+        self._context.announce()
+
+    def _evaluate_again(self) -> None:
+        if judgement := self._context.journal.record.judgement:
+            self._context.journal.change(judgement=replace(judgement, answers=None))
+
     def verify_if_due(self) -> None:
         if time.monotonic() >= self._verify_at_s:
             self.verify()
@@ -95,6 +120,8 @@ class ModelUpdate:
         if note := self._models.runtime.drop_damaged():
             log.warning("device %s: %s", self._context.device.name, note)
             self._context.announce()
+        elif self._models.runtime.is_pinned:
+            self._models.runtime.repair_pinned_classifier()
         else:
             self._verify_own_classifier()
 
@@ -183,7 +210,7 @@ class ModelUpdate:
         Raises ModelRefused or RemoteProtocolError if the model does not run or fails its self-test. The previous model
         then stays in use.
         """
-        slot = ModelSlot(offer.digest.hex(), offer.version, offer.architecture, offer.precision)
+        slot = ModelSlot(offer.digest.hex(), offer.version, offer.architecture, offer.precision, offer.is_pinned)
         if known is None:
             self._backends.time_before_leaving_for(slot, self._models.downloads.stop)
         try:
@@ -207,7 +234,7 @@ class ModelUpdate:
             self._retry(offer)
 
     def _retry(self, offer: ModelOffer) -> None:
-        if self._offer is None:
+        if self._offer is None and offer == self._newest:
             self._offer = offer
             self._due_s = time.monotonic() + self._pause_s
             self._pause_s = min(2 * self._pause_s, REMEASURE_S)

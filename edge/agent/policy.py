@@ -158,7 +158,7 @@ def payment_for_model(
         return Payment.SETUP
     if installed is None or installed.version < labelled_in:
         return Payment.OVERDRAFT
-    if not offer.held_out:  # it withdraws a model, or was trained from scratch
+    if offer.is_pinned or not offer.held_out:  # the latter withdraws a model, or was trained from scratch
         return Payment.OVERDRAFT
     saves_energy = energy_mj[offer.precision] < energy_mj.get(installed.rung, 0.0)
     return Payment.OVERDRAFT if saves_energy else Payment.LEARNING

@@ -26,6 +26,7 @@ from bitfleet.edge.camera.model import (
     LibraryFeatures,
     Model,
     Outputs,
+    PinnedModel,
     fleet_classifiers,
 )
 from bitfleet.edge.camera.names import Corrections, FleetClasses, Names
@@ -117,6 +118,7 @@ class Learner:
         timesheet: the processor time of learning, and of the answers with its model.
         saves_energy: whether to check for changes less often.
         has_energy: without it, only new labels are learned, and what a question needs to be answered at all.
+        pin: while there is one, the camera answers with the agent's file, and only the fleet learns its labels.
     """
 
     def __init__(
@@ -139,6 +141,7 @@ class Learner:
         self.fetcher = Fetcher(self._folder, network)
         self.corrections = Corrections(self._folder / "classes.json")
         self.model: Model | None = None
+        self.pin: PinnedModel | None = None
         self.features = LibraryFeatures(state_dir)
         self.fleet = FleetClasses()
         self.problem = self._load_problem = NO_MODEL
@@ -236,6 +239,7 @@ class Learner:
             self.library.scan()
             self._scanned_s = now_s
             self._scan_cpu_s = time.process_time() - began_s
+        self._follow_pin()
         paths = self._installed.paths()
         if paths and self._installed.follow_backend():
             self.model = None
@@ -260,6 +264,15 @@ class Learner:
                 self._agents_stamp = stamp
                 self._publish(self.model, self._learned)
 
+    def _follow_pin(self) -> None:
+        """Begin again whenever a pin is set, moved or released."""
+        pin = self._installed.pin()
+        if pin != self.pin:
+            self.pin = pin
+            self.model = None
+            self._paths = []
+            self._knowledge = {}
+
     def _plan(self, model: Model) -> None:
         """Find out what each question has to learn. Its names apply immediately."""
         self.fleet, classifiers = self._installed.fleet(model)
@@ -272,11 +285,12 @@ class Learner:
             known = self.of(question)
             labelled = self.library.labelled(question)
             own = [each for each in labelled if names.title(each.answer) and not self._is_unsorted(each)]
-            lessons[question] = _Lesson(model.path, classifiers, names, sample(own))
+            if self.pin is None:
+                lessons[question] = _Lesson(model.path, classifiers, names, sample(own))
             classes = tuple(sorted({*names.outputs, *(names.title(each.answer) for each in own)} - {""}))
-            if known.classifier is None and model.has_logits and question not in self._learned:
-                classifier = Classifier.of_model(names.outputs, model.factor)
-                known = replace(known, classifier=classifier, rule=confidence.parse_unknown_rule(model.facts))
+            is_renamed = self.pin is not None and known.names != names
+            if (known.classifier is None or is_renamed) and model.has_logits and question not in self._learned:
+                known = _with_file_answers(known, model, names)
             is_same = (known.names, known.classes) == (names, classes)
             knowledge[question] = known if is_same else replace(known, names=names, classes=classes)
         self._lessons = lessons
@@ -367,6 +381,12 @@ class Learner:
         found = groups_of(paths, labels_N, self._state_dir / WORK_FOLDER / captures.LOOKS_FILE, decodes=False)
         wanted = {each: at for at, each in enumerate(every)}
         return found.take(np.array([wanted[each] for each in some]))
+
+
+def _with_file_answers(known: Knowledge, model: Model, names: Names) -> Knowledge:
+    own_facts = model.pinned_classifier.facts if model.pinned_classifier else {}
+    rule = confidence.parse_unknown_rule({**model.facts, **own_facts})
+    return replace(known, classifier=Classifier.of_model(names.outputs, model.factor), rule=rule)
 
 
 def _needs_logits(known: Knowledge) -> bool:

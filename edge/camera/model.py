@@ -140,12 +140,14 @@ class Model(FeatureModel):
         titles: the class name of each output; empty for an output without a class.
         factor: what the file's logits were multiplied by, to calibrate them (`protocol.classifier.confidence`).
         has_logits: False if the model runs in the session of another, so that only its features are valid.
+        pinned_classifier: the agent's own classifier of a pinned model, which replaces the file's logits.
     """
 
     def __init__(self, path: Path, threads: int = 1, opener: Opener = session_of) -> None:
         super().__init__(path, threads, opener)
         self.input_shape = self.network.input_shape
         self.has_logits = False
+        self.pinned_classifier: PersonalClassifier | None = None
         self.alike = alike(self.network, self.precision.activation_bits)
         self.titles, self.factor = class_names_in(self.facts, self.network) or (), factor_of(self.facts)
 
@@ -162,6 +164,8 @@ class Model(FeatureModel):
 
     def run(self, picture_CHW: UInt8) -> Outputs:
         stored_1I, logits_1O = self.extractor.with_logits(picture_CHW[None])
+        if self.pinned_classifier is not None:
+            self.pinned_classifier.replace_in(logits_1O, stored_1I)
         return Outputs(self.scale.real(stored_1I[0]), logits_1O[0])
 
     def agents_stamp(self) -> tuple[int, int] | None:
@@ -187,6 +191,18 @@ class FleetClassifiers(NamedTuple):
     pictures: int = 0
 
 
+class PinnedModel(NamedTuple):
+    """A model that the camera must run as it is. `own_stamp` changes if the agent repairs its own classifier."""
+
+    path: Path
+    version: int
+    own_stamp: tuple[int, int] | None
+
+    @property
+    def note(self) -> str:
+        return f"The fleet has pinned this camera to model version {self.version}. New labels go into later versions."
+
+
 class Installed:
     """What the agent has stored in its state folder. `file` replaces the agent's model."""
 
@@ -202,12 +218,22 @@ class Installed:
         self._backend = InUse.read(self._state_dir, self._threads)
         return self._backend != before
 
+    def pin(self) -> PinnedModel | None:
+        folder = self._state_dir / MODELS_FOLDER
+        slots, _ = read_slots(folder / SLOTS_FILE)
+        if self._file or not (slots and slots[0].is_pinned):
+            return None
+        path = model_path(folder, slots[0].digest)
+        return PinnedModel(path, slots[0].version, file_stamp(path.with_suffix(PERSONAL_SUFFIX)))
+
     def paths(self) -> list[Path]:
-        """Return the current model, followed by the previous one and the camera's own network."""
+        """Return the current model. Unless it is pinned, the previous one and the camera's own network follow."""
         if self._file:
             return [self._file]
         folder = self._state_dir / MODELS_FOLDER
         own = self._state_dir / CAMERA_FOLDER / NETWORK_FOLDER
+        if pin := self.pin():
+            return [pin.path]
         slots, _ = read_slots(folder / SLOTS_FILE)
         return [*(model_path(folder, slot.digest) for slot in slots), *sorted(own.glob("*.onnx"))]
 
@@ -215,7 +241,10 @@ class Installed:
         """Raises OSError or ModelRefused."""
         if path != self._file and path.exists() and not has_digest(path, path.stem):
             raise ModelRefused("damaged, its SHA-256 does not match its name")
-        return Model(path, self._backend.threads, partial(self._backend.open, self._state_dir, log.warning))
+        model = Model(path, self._backend.threads, partial(self._backend.open, self._state_dir, log.warning))
+        if self.pin():
+            model.pinned_classifier = PersonalClassifier.read(path.with_suffix(PERSONAL_SUFFIX))
+        return model
 
     def fleet(self, model: Model) -> tuple[FleetClasses, FleetClassifiers]:
         """Return the fleet's classes, and the model's held-out classifiers if the agent has downloaded them."""

@@ -6,6 +6,8 @@ other processes may watch it.
 
 A new model is written over the one that it pushes out, so that only the pages of its classifier wear the card. The
 current model is never touched.
+
+A pinned model keeps the device's own classifier as it is, and has no previous model that could take its place.
 """
 
 import json
@@ -21,6 +23,7 @@ import numpy as np
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.memory import release_memory
 from bitfleet.common.spelling import spell
+from bitfleet.edge.inference.kept_classifiers import KeptClassifiers
 from bitfleet.edge.inference.session import (
     PERSONAL_SUFFIX,
     ModelRefused,
@@ -67,6 +70,7 @@ class ModelSlot:
     version: int
     architecture: str
     precision: str
+    is_pinned: bool = False
 
     def __post_init__(self) -> None:
         parse_rung(self.precision)
@@ -94,6 +98,7 @@ class Runtime:
 
     def __init__(self, folder: Path, *, batch: int = 1, threads: int = 1, opener: Opener = session_of) -> None:
         self.inferred = 0
+        self.kept = KeptClassifiers(folder)
         self._folder = folder
         self._batch = batch
         self._threads = threads
@@ -135,6 +140,10 @@ class Runtime:
         """SHA-256 of the current model, empty for none."""
         return b"" if self.current is None else bytes.fromhex(self.current.digest)
 
+    @property
+    def is_pinned(self) -> bool:
+        return self.current is not None and self.current.is_pinned
+
     def require_current(self) -> ModelSlot:
         """The current model. Raises NoModel if there is none."""
         return self.serving.slot
@@ -162,13 +171,15 @@ class Runtime:
         Raises ModelRefused if it fails, has the wrong digest, or was rolled back before. Nothing changes in that case.
         After an OSError the current model stays in use, but the previous one may be lost.
         """
-        if self._is_refused(slot.digest):
+        if self._is_refused(slot.digest) and not slot.is_pinned:
             raise ModelRefused(
                 f"model version {slot.version}: was rolled back on this device; waiting for the next version"
             )
         found = sha256(data).hexdigest()
         if found != slot.digest:
             raise ModelRefused(f"model version {slot.version}: SHA-256 {found}, expected {slot.digest}")
+        if slot.is_pinned and personal is None:  # the previous model's classifier may still be there
+            self._path(slot).with_suffix(PERSONAL_SUFFIX).unlink(missing_ok=True)
         release_memory()  # loading takes several times the file's size
         serving = self._proven(data, slot, personal)
         self._folder.mkdir(parents=True, exist_ok=True)
@@ -209,9 +220,11 @@ class Runtime:
     def personalize(self, personal: PersonalClassifier | None) -> None:
         """Use this classifier until the next model is installed. None restores the model's own.
 
-        Raises NoModel, or ModelRefused if the model does not run with it.
+        A pinned model stays as it is. Raises NoModel, or ModelRefused if the model does not run with it.
         """
         slot = self.require_current()
+        if slot.is_pinned:
+            return
         path = self._path(slot).with_suffix(PERSONAL_SUFFIX)
         if personal is not None:
             write_public(path, *personal.encode())
@@ -226,6 +239,21 @@ class Runtime:
             raise
         self._switch(serving, self._previous)  # also notifies processes that watch the folder
 
+    def set_pinned(self, *, is_pinned: bool) -> None:
+        """Pin the current model with the classifier that it has now, or release it. Raises NoModel."""
+        slot = replace(self.require_current(), is_pinned=is_pinned)
+        self._switch(replace(self.serving, slot=slot), self._previous)
+
+    def repair_pinned_classifier(self) -> None:
+        """Write the classifier of a pinned model again if one of its two copies is lost or damaged."""
+        slot = self.require_current()
+        own = self.serving.session.personal
+        path = self._path(slot).with_suffix(PERSONAL_SUFFIX)
+        if own is not None and PersonalClassifier.read(path) is None:
+            write_public(path, *own.encode())
+        if own is not None and self.kept.read(slot.digest) is None:
+            self.kept.keep_pinned(slot.digest, own)
+
     def own_file(self) -> bytes:
         """Return the current model with the device's own classifier, as one ONNX file.
 
@@ -238,6 +266,8 @@ class Runtime:
 
     def rollback(self) -> ModelSlot:
         """Roll back to the previous model, and reject the current one from now on. Raises NoModel or ModelRefused."""
+        if self.is_pinned:
+            raise NoModel(f"rollback in {self._folder}: the fleet has pinned this model; move its pin there")
         if self._previous is None:
             raise NoModel(f"rollback in {self._folder}: there is no previous model")
         previous = self._load(self._previous)
@@ -289,22 +319,29 @@ class Runtime:
         return logits_NC
 
     def _switch(self, serving: Serving, previous: ModelSlot | None) -> None:
+        if serving.slot.is_pinned:
+            self.kept.keep_pinned(serving.slot.digest, serving.session.personal)
+            previous = None
+        elif previous is not None:
+            previous = replace(previous, is_pinned=False)
         slots = [asdict(slot) for slot in (serving.slot, previous) if slot is not None]
         write_public(self._folder / SLOTS_FILE, json.dumps(slots, indent=1).encode())
         self._serving = serving
         self._previous = previous
         self._seen = file_stamp(self._folder / SLOTS_FILE)
         keep = {slot.digest for slot in (serving.slot, previous) if slot is not None}
-        for path in self._folder.iterdir():
-            if path.suffix in {".onnx", PERSONAL_SUFFIX} and path.stem not in keep:
+        for path in [path for path in self._folder.iterdir() if path.stem not in keep]:
+            if path.suffix == ".onnx":
                 path.unlink()
+            elif path.suffix == PERSONAL_SUFFIX:
+                self.kept.keep_last(path)
 
     def _reload(self, slot: ModelSlot) -> Serving:
         """Like `_load`, but keep the session if it is of the same file. Loading takes seconds on a small board."""
         if self._serving is None or self._serving.slot.digest != slot.digest:
             return self._load(slot)
         session = self._serving.session
-        personal = PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
+        personal = self._read_personal(slot)
         if session.has_features:
             return Serving(slot, session.personalized(personal))
         return self._load(slot) if personal else Serving(slot, session)
@@ -322,12 +359,16 @@ class Runtime:
         return self._proven(data, slot)
 
     def _proven(self, data: bytes, slot: ModelSlot, personal: PersonalClassifier | None = None) -> Serving:
-        personal = personal or PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
+        personal = personal or self._read_personal(slot)
         try:
             session = self._opener(with_features(data, personal), self._threads)
             return Serving(slot, verified_session(session, slot.network, self._batch, personal))
         except ModelRefused as error:
             raise ModelRefused(f"model version {slot.version}: {error}") from error
+
+    def _read_personal(self, slot: ModelSlot) -> PersonalClassifier | None:
+        personal = PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
+        return personal or (self.kept.read(slot.digest) if slot.is_pinned else None)
 
     def _path(self, slot: ModelSlot) -> Path:
         return model_path(self._folder, slot.digest)

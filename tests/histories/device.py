@@ -42,7 +42,15 @@ from bitfleet.protocol.wire.messages import (
     Telemetry,
 )
 from bitfleet.protocol.wire.spending import Use
-from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, VALIDATION_ACCURACY, TaskKind, is_background, kind_of
+from bitfleet.protocol.wire.tasks import (
+    ENDS_EARLY,
+    KEEPS_BUDGET,
+    PINS,
+    VALIDATION_ACCURACY,
+    TaskKind,
+    is_background,
+    kind_of,
+)
 from bitfleet.simulation.local.in_process import BIRTH, StandIn, manifest_of
 
 if TYPE_CHECKING:
@@ -64,7 +72,7 @@ PICTURE_J = {rung.partition("@")[0]: mj / 1000 for rung, mj in ENERGY_MJ.items()
 def _usual_birth() -> Birth:
     costs = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in ENERGY_MJ.items())
     of_agent = abilities()
-    codecs = *(each for each in of_agent["codecs"] if each != VALIDATION_ACCURACY), KEEPS_BUDGET, ENDS_EARLY
+    codecs = *(each for each in of_agent["codecs"] if each != VALIDATION_ACCURACY), KEEPS_BUDGET, ENDS_EARLY, PINS
     return replace(BIRTH, codecs=codecs, precisions=of_agent["precisions"], costs=costs)
 
 
@@ -109,6 +117,7 @@ class Device(StandIn):
     scanned: Scanned = field(default_factory=Scanned)
     session: int = 0
     model: ModelFile | None = None
+    is_pinned: bool = False
     to_install: ModelOffer | None = None
     backbones: dict[str, bytes] = field(default_factory=dict)
     tasks: list[Offer] = field(default_factory=list)
@@ -179,6 +188,7 @@ class Device(StandIn):
             offered_budget=self.power.budget,
             offered_training_budget=self.power.training_budget,
             lacks_energy=self.said_lacking,
+            is_pinned=self.is_pinned,
         )
         self._send(world, TOPICS.device(self.name, "birth"), birth)
 
@@ -195,6 +205,8 @@ class Device(StandIn):
         match message:
             case ModelOffer():
                 self.to_install = None if self.model and self.model.offer.digest == message.digest else message
+                if self.to_install is None:
+                    self._follow_pin(world, message)
                 if self.power.on_offer(message):
                     self.expenses.entries.clear()
                     self.announce(world)
@@ -211,6 +223,13 @@ class Device(StandIn):
             case Receipt():
                 self._on_receipt(world, message)
 
+    def _follow_pin(self, world: "World", offer: ModelOffer) -> None:
+        was_pinned = self.is_pinned
+        self.is_pinned = offer.is_pinned
+        world.judge.pins.note_frozen(self)
+        if self.is_pinned != was_pinned:
+            self.announce(world)
+
     def install(self, world: "World") -> None:
         """Install the offered model. If its download fails, the next call tries again."""
         offer = self.to_install
@@ -226,10 +245,13 @@ class Device(StandIn):
             return
         if paid_from is not Payment.SETUP:
             is_update = file.rung == self.model.rung and bool(offer.held_out) and self.jobs == {MAIN}
-            self._spend(world, Use.LEARNING, INSTALL_J, could_wait=is_update and not self.owed_models)
+            is_due = self.owed_models or offer.is_pinned
+            self._spend(world, Use.LEARNING, INSTALL_J, could_wait=is_update and not is_due)
         self.owed_models = max(0, self.owed_models - 1)
         self.tried.add(file.rung)
         self.model = file
+        self.is_pinned = offer.is_pinned
+        world.judge.pins.note_frozen(self)
         self.to_install = None
         self.announce(world)
 

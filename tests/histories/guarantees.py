@@ -12,6 +12,7 @@ from histories.aggregators import ENERGY_MJ
 from histories.device import Device
 from histories.model_files import ModelFile
 from histories.pictures import KINDS, Picture
+from histories.pinned import Pins
 from histories.returning import Returns
 from histories.violation import Code, Violation
 from sqlalchemy import select
@@ -70,6 +71,7 @@ class Judge:
         self.removed_kinds = defaultdict[str, set[str]](set)
         self.moved = set[Picture]()
         self.returns = Returns(world)
+        self.pins = Pins(world)
         self.reset_backbones = defaultdict[str, set[str]](set)
         self.checked_versions = set[tuple[str, int]]()
         self._trainings = set[tuple[str, str]]()
@@ -130,11 +132,13 @@ class Judge:
 
     def on_install(self, device: Device, file: ModelFile) -> None:
         installed = self._installed[device.name, device.job]
-        if installed:
+        self.pins.on_install(device, file)
+        if installed and not (file.offer.is_pinned or device.is_pinned):
             self._check_nothing_lost(device, installed[-1], file)
             self._check_nothing_returns(device, installed[-1], file)
         installed.append(file)
-        self.returns.on_install(device, file)
+        if not file.offer.is_pinned:
+            self.returns.on_install(device, file)
 
     def _check_nothing_lost(self, device: Device, before: ModelFile, file: ModelFile) -> None:
         titles = self.titles[device.job]
@@ -188,12 +192,22 @@ class Judge:
     def gaps(self, devices: Iterable[Device], asleep: Collection[str] = ()) -> Iterator[Violation]:
         """Yield every difference between what devices should hold and what they do, except in sleepers' pictures."""
         for device in devices:
+            if self.pins.applies_to(device):
+                yield from self._pin_gaps(device)
+                continue
             if device.model is not None:
                 yield from self._removal_gaps(device, device.model, asleep)
             wanted = {picture for picture in self.wanted(device.job) if picture.device not in asleep}
             if self.has_two_classes(wanted, device.job):
                 yield from self._learning_gaps(device, device.model, wanted)
                 yield from self._limit_gaps(device)
+
+    def _pin_gaps(self, device: Device) -> Iterator[Violation]:
+        """Of all that the owner removes, only a forgotten device wins over a pin."""
+        yield from self.pins.gaps(device)
+        learned = device.model.pictures if device.model else ()
+        if forgotten := {each for each in learned if self._world.devices[each.device].is_forgotten}:
+            yield Violation(Code.STILL_USED, f"{device.name} holds {device.model}, which has {_described(forgotten)}")
 
     def _removal_gaps(self, device: Device, file: ModelFile, asleep: Collection[str]) -> Iterator[Violation]:
         if not any(file is each for each in self._installed[device.name, device.job]):
@@ -292,7 +306,8 @@ class Judge:
 
     def unfinished(self) -> list[tuple[str, str]]:
         """List the trainings that devices have worked on, and whose rung is the best that some device can afford."""
-        needed = {(device.job, _best_rung(device).partition("@")[0]) for device in self._world.members}
+        following = [device for device in self._world.members if not self.pins.applies_to(device)]
+        needed = {(device.job, _best_rung(device).partition("@")[0]) for device in following}
         has_moved = self._world.counts["changes of network"]  # its completion ends the trainings of lower rungs
         return [] if has_moved else sorted(self._trainings & needed)
 

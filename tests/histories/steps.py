@@ -24,11 +24,16 @@ from bitfleet.aggregator.api.queries.export import ExportState, export_plan
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models import classes
+from bitfleet.aggregator.models import classes, exports, pins
 from bitfleet.aggregator.models.export_order import Order
+from bitfleet.aggregator.planner.pins import JOB as WHOLE_JOB
+from bitfleet.aggregator.planner.pins import LATEST, Pin
 from bitfleet.aggregator.rounds import new_features
+from bitfleet.aggregator.scheduler import decisions, pinning
 from bitfleet.aggregator.scheduler.ladder import requests
+from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Model
+from bitfleet.aggregator.storage.tables import Device as DeviceRow
 
 NAMES = ("oak", "fir", "yew", "teak", "lime", "plum")
 MOST_MEMBERS = 4
@@ -386,6 +391,7 @@ def forget(world: World, name: str) -> None:
     if forgotten.before is not None and not world.has_leaves:
         world.advice = f"restore {forgotten.before} --job {world.devices[name].job}"
     world.devices[name].is_forgotten = True
+    world.judge.pins.note_forgetting()
     world.judge.returns.excuse()
     _leave(world, world.devices[name])
 
@@ -400,11 +406,16 @@ def _note_reset(world: World, job: str) -> None:
 def restore(world: World, job: str, place: str) -> None:
     """Restore a released version, by its place in the list of them."""
     with _job(world, job).store.reading() as session:
-        released = session.scalars(select(Model.version).where(Model.released).order_by(Model.version)).all()
+        version = _released_at(session, place)
     try:
-        _restore(world, job, released[int(place) % len(released)])
+        _restore(world, job, version)
     except CommandRefused:
         world.counts["restores rejected"] += 1
+
+
+def _released_at(session: JobSession, place: str) -> int:
+    released = session.scalars(select(Model.version).where(Model.released).order_by(Model.version)).all()
+    return released[int(place) % len(released)]
 
 
 def _restore(world: World, job: str, version: int) -> None:
@@ -420,6 +431,56 @@ def reset(world: World, job: str) -> None:
     with suppress(CommandRefused, rounds.IllegalMove):
         rounds.reset(_job(world, job))
         _note_reset(world, job)
+
+
+@step(1.5, lambda world: product(world.jobs, ("now", "now", -2, -3, -5)))
+def pin_job(world: World, job: str, place: str) -> None:
+    context = _job(world, job)
+    with suppress(CommandRefused):
+        with context.store.reading() as session:
+            pin = pins.for_job(session, context, None if place == "now" else _released_at(session, place))
+        _set_pin(world, job, pin)
+
+
+@step(1.5, _members(lambda _: True, ("running", "running", "latest", -2, -4)))
+def pin_device(world: World, name: str, place: str) -> None:
+    context = _home(world, name).jobs[world.devices[name].job]
+    with suppress(CommandRefused):
+        with context.store.reading() as session:
+            if place == "latest":
+                pin = LATEST
+            elif place == "running":
+                pin = pins.of_running_file(session, context, session.get_one(DeviceRow, name))
+            else:
+                pin = pins.for_device(session, context, _released_at(session, place))
+        _set_pin(world, name, pin)
+
+
+def _pinned(world: World) -> Iterable[tuple[str]]:
+    there = {*world.jobs, *(device.name for device in world.members)}
+    return [(name,) for name in world.judge.pins.names if name in there]
+
+
+@step(2, _pinned)
+def unpin(world: World, name: str) -> None:
+    _set_pin(world, name, None)
+
+
+def _set_pin(world: World, name: str, pin: Pin | None) -> None:
+    """`name` is that of a job or a device."""
+    if name in world.jobs:
+        pinning.set_shared(_job(world, name), WHOLE_JOB, pin)
+    else:
+        context = _home(world, name).jobs[world.devices[name].job]
+        with context.store.transaction() as session:
+            row = session.get_one(DeviceRow, name)
+            pinning.set_own(context, row, pin)
+            decisions.assign(session, context.job, row)
+            exports.offer_model(session, context, row)
+    world.judge.pins.set(name, pin)
+    world.judge.returns.excuse()
+    world.judge.excuse_trainings()
+    world.counts["pins changed"] += 1
 
 
 def _accept(world: World, job: str, sender: str) -> None:
@@ -488,7 +549,10 @@ def _place_devices(world: World) -> None:
     world.jobs = {name: context.configured_job for name, context in world.root.fleet.jobs.items()}
     world.judge.excuse_trainings()
     for device in world.devices.values():
-        device.job = device.group if device.group in world.jobs else MAIN
+        job = device.group if device.group in world.jobs else MAIN
+        if job != device.job:
+            world.judge.pins.set(device.name, None)
+        device.job = job
         device.jobs.add(device.job)
     world.deliver(ROOT)
     for device in world.online:

@@ -23,6 +23,8 @@ from support.servers.programs import needs
 
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.judging import Change, Freshness, covers
+from bitfleet.aggregator.planner.pins import Hold
+from bitfleet.aggregator.scheduler import snapshot
 from bitfleet.aggregator.scheduler.ladder import collected_sums, forgetting, status
 from bitfleet.edge.agent.policy import Course
 
@@ -50,6 +52,21 @@ REGRESSIONS = {
     "a lost offer is repeated": "start trained; lose-offer oak; label oak dog 8; wait 400",
     "a move goes on learning and forgetting": (
         "start trained; sleep fir; change-network; delete oak ant all; wait 400; export W8A8; settle together"
+    ),
+    "pinned files outlast labels, a budget, a reset and another network": (
+        "start two-rungs; pin-job main now; label oak dog 8; budget oak 60; wait 400; reset main; change-network;"
+        " join teak ant cat; days 40; settle together; unpin main; settle together"
+    ),
+    "a pinned file outlasts its pictures": (
+        "start trained; pin-device oak running; vanish all all; days 1; restart root; settle together"
+    ),
+    "a pin reaches a device that was away for a month": (
+        "start trained; sleep fir; label oak dog 8; wait 70; label oak elk 8; wait 70; pin-job main -2; days 40;"
+        " label oak ant 8; settle in-turns"
+    ),
+    "a root's pin reaches its leaves, and ends when one forgets its teacher": (
+        "start two-rungs-with-leaves; label oak dog 8; wait 400; pin-job main -3; label fir elk 8; join yew ant cat;"
+        " restart root; settle together; forget oak; settle together"
     ),
     "a class is renamed back": "start solved; rename main cat; wait 70; rename main cat; settle together",
     "health notices an old name": "start solved; rename main cat; wait 70; rename main cat; wait 400",
@@ -203,6 +220,12 @@ def test_keeping_backbones_for_another_time_breaks_a_guarantee(
     monkeypatch.setattr(forgetting, "KEPT_S", kept_s)
     text = f"start trained; vanish all all; {pause}; come-back all; settle together"
     assert history.replay(shop, text).code == code
+
+
+@pytest.mark.slow
+def test_choosing_a_pinned_devices_rung_by_its_budget_breaks_a_guarantee(shop: Workshop, monkeypatch) -> None:
+    monkeypatch.setattr(snapshot, "hold_of", lambda pin, _device, possible: Hold(pin, tuple(possible)))
+    assert history.replay(shop, "start two-rungs; pin-job main now; budget oak 60; wait 70").code == Code.PIN_BROKEN
 
 
 @pytest.mark.slow

@@ -16,6 +16,8 @@ class Code(StrEnum):
     NO_LABEL = "arrives.label"
     NO_NAME = "arrives.name"
     NO_JOB = "arrives.job"
+    NO_PIN = "arrives.pin"
+    PIN_BROKEN = "pinned.file-changed"
     NEVER_RESTS = "training.never-rests"
     UNFINISHED = "training.unfinished"
     DISCARDED = "training.discarded"

@@ -28,7 +28,7 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.health.maintenance.retention import FileKind
-from bitfleet.aggregator.models import backbone, exports, initial_model, quantizing, versions
+from bitfleet.aggregator.models import backbone, exports, initial_model, pins, quantizing, versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler.ladder import candidates, forgetting, stages
 from bitfleet.aggregator.storage import stored_sums
@@ -158,6 +158,7 @@ def _rebuild(context: JobContext) -> Iterator[tuple[str, str]]:
         integers = {origin: backbone.quantized(session, origin.backbone) for origin in origins}
         candidates = versions.candidates(session)
         needed = retention.in_use(session, context)
+        pinned = pins.all_files(session)
     if not any(needed.get(digest) not in {None, FileKind.UPDATE} for digest in list(damaged)):
         return
     _verify(
@@ -176,6 +177,9 @@ def _rebuild(context: JobContext) -> Iterator[tuple[str, str]]:
             _drop(context, row)
     for row in rows:
         yield from _rebuild_version(context, row, pretrained)
+    for file in pinned:  # it has no successor that would replace it
+        if file.digest in damaged:
+            yield file.digest, f"the pinned file of version {file.version}"
 
 
 def _tried(rebuild: Callable[[], object]) -> bool:

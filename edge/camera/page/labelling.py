@@ -40,7 +40,10 @@ def accuracy(request: Request) -> Json:
     before = learner.history(question).last_week(time.time())
     recent = learner.recent_answers(question)
     contradictions = views.contradictions(in_several_classes(learner.library, question), request.url_of)
-    return {"html": contradictions + views.accuracy(review, before, +_counts(request), request.url_of, recent)}
+    pin_note = learner.pin.note if learner.pin else ""
+    return {
+        "html": contradictions + views.accuracy(review, before, +_counts(request), request.url_of, recent, pin_note)
+    }
 
 
 def _counts(request: Request) -> Counter[str]:

@@ -136,7 +136,12 @@ def _row(title: str, pictures: Sequence[Picture], url_of: UrlOf, suggestion: str
 
 
 def accuracy(
-    review: Review | None, last_week: Accuracy | None, labels: Counter[str], url_of: UrlOf, recent: Sequence[int] = ()
+    review: Review | None,
+    last_week: Accuracy | None,
+    labels: Counter[str],
+    url_of: UrlOf,
+    recent: Sequence[int] = (),
+    pin_note: str = "",
 ) -> str:
     counts = ", ".join(f"{quoted(name)} {count:,}" for name, count in labels.most_common())
     lines = [f"Labelled: {counts}."] if labels else []
@@ -147,7 +152,9 @@ def accuracy(
             " camera names no class for those, whereas validation always counts the most likely one."
         )
     if review is None:
-        lines.append("Label two classes, from several visits each, to see how accurate the predictions are.")
+        lines.append(
+            pin_note or "Label two classes, from several visits each, to see how accurate the predictions are."
+        )
         return _paragraphs(lines)
     before = f"A week ago: {last_week}." if last_week else "There is no result from a week ago yet."
     night = f" At night: {review.at_night}." if 0 < review.at_night.pictures < review.accuracy.pictures else ""

@@ -1,4 +1,4 @@
-"""A pinned device keeps its file while the fleet goes on, and gets the old one when its pin moves back."""
+"""A pinned device keeps its file while the fleet goes on, and gets the old one when its pin moves back (BF-322)."""
 
 from dataclasses import replace
 
@@ -15,7 +15,7 @@ from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.models import exports, pins
 from bitfleet.aggregator.planner.pins import JOB, LATEST, Arrival, Pin
 from bitfleet.aggregator.planner.rungs.reasons import Code
-from bitfleet.aggregator.rounds import rollback
+from bitfleet.aggregator.rounds import activity, rollback
 from bitfleet.aggregator.rounds.rollback import Restored
 from bitfleet.aggregator.scheduler import decisions, pinning
 from bitfleet.aggregator.storage.blobs import Keep
@@ -86,6 +86,7 @@ def test_a_pinned_job_keeps_its_files_while_one_device_follows_the_latest(ladder
     assert version_of(ladder, "b") == ladder.released().version
     with ladder.fleet.context.store.reading() as session:
         assert pins.lacking_classes(session, version_of(ladder, "a")) == ["cat"]
+        assert not activity.delivery(session)
 
     pin_job(ladder.fleet, version_of(ladder, "b"))
     ladder.rest()
@@ -160,6 +161,8 @@ def test_a_pin_has_arrived_once_the_device_reports_it(ladder: Ladder) -> None:
     ladder.sleep("b")
     pin_job(ladder.fleet)
     assert arrivals(ladder)[0] == Arrival(top, "W8A8", devices=2, arrived=0, offline=1, too_old=0)
+    with ladder.fleet.context.store.reading() as session:
+        assert activity.delivery(session) == "A pinned version is on its way to 1 device."
     ladder.rest()
     assert arrivals(ladder) == [Arrival(top, "W8A8", 2, 2, 0, 0), Arrival(lower, "W4A4", 1, 1, 0, too_old=1)]
 

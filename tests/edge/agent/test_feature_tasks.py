@@ -62,6 +62,7 @@ from bitfleet.protocol.wire.messages import (
 )
 from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, to_map
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.wire.tasks import PINS
 
 BACKBONE = sha256(b"layers").digest()
 FLEET = ("flowers", "fruit", "birds")
@@ -579,6 +580,44 @@ def test_a_device_does_not_adapt_to_labels_that_are_held_back(folder: Path, aggr
             digest = aggregator.offer_model(model_of(version), version, labels_held_back=is_held_back, **blob).digest
             aggregator.wait_for(Birth, lambda birth, digest=digest: birth.model_digest == digest and birth.answers)
             assert len(own_classifier(folder).labels_K) == (0 if is_held_back else len(FLEET))
+
+
+@pytest.mark.processes
+def test_a_pin_keeps_the_devices_own_file_and_brings_it_back(folder: Path, aggregator: ScriptedAggregator) -> None:
+    """BF-320, BF-321. Each version knows the device's classes under other names, so the device adapts it."""
+    rng = np.random.default_rng(0)
+    for path in sorted((folder / "pictures").glob("*/*.png")):
+        brightness = 100 * FLEET.index(path.parent.name)
+        Image.fromarray(rng.integers(brightness, brightness + 40, (32, 32), np.uint8)).save(path)
+    step = float(Extractor(model_of(1), NETWORK, W8A8)._scale.step)
+
+    def offer(version: int, *, is_pinned: bool) -> bytes:
+        """Return the device's own file once it has evaluated the version."""
+        data = held_out.encode(HeldOut(judges.labels_K, version * np.roll(judges.layers_FKJ, 1, axis=1)))
+        blob = {"held_out": aggregator.keep(data), "held_out_bytes": len(data), "pictures": 500}
+        wanted = aggregator.offer_model(model_of(version), version, is_pinned=is_pinned, **blob).digest, is_pinned
+        aggregator.wait_for(Birth, lambda birth: (birth.model_digest, birth.is_pinned) == wanted and birth.answers)
+        return Runtime.restore(folder / "models")[0].own_file()
+
+    with agent(folder, *options(folder, aggregator)):
+        assert PINS in aggregator.wait_for(Birth).codecs
+        ask(aggregator, model_of(0), "sums")
+        judges = ridge.solve(take_sums(aggregator)[2], step).held_out
+        first = offer(2, is_pinned=False)
+        tested = offer(3, is_pinned=False)
+        assert tested != model_of(3)
+        assert offer(3, is_pinned=True) == tested
+    min((folder / "pictures" / FLEET[0]).iterdir()).unlink()
+    (own,) = (folder / "models").glob("*.personal")
+    own.write_bytes(b"damaged")
+    with agent(folder, *options(folder, aggregator)):
+        eventually(lambda: own.read_bytes() != b"damaged", "the repair")
+        assert Runtime.restore(folder / "models")[0].own_file() == tested
+        assert offer(4, is_pinned=True) != model_of(4)
+        assert offer(3, is_pinned=True) == tested
+        assert offer(2, is_pinned=True) == first
+        assert offer(1, is_pinned=True) == model_of(1)
+        assert offer(1, is_pinned=False) != model_of(1)
 
 
 def own_classifier(folder: Path):

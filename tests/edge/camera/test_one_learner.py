@@ -19,6 +19,7 @@ from bitfleet.edge.inference.classifier import evaluation
 from bitfleet.edge.inference.classifier.feature_cache import features_of, sums_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.feature_tasks import answer
+from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.inference.session import PersonalClassifier
 from bitfleet.edge.storage import journal
 from bitfleet.edge.storage.files import HELD_OUT_FILE, JOURNAL_FILE, WORK_FOLDER
@@ -140,6 +141,28 @@ def test_a_camera_adapts_and_validates_like_its_agent(tmp_path: Path, per_class:
     )
     assert of_camera_N.tolist() == of_agent_N.tolist()
     assert device.answers(known.classifier.layer_KJ) != device.answers(common.layer_KJ)
+
+
+def test_a_pinned_camera_answers_with_the_agents_file_whatever_it_is_taught(tmp_path: Path, per_class: int) -> None:
+    """BF-320."""
+    device = Device(tmp_path, 0, per_class)
+    total = device.sums() + Device(tmp_path, 1, 80).sums()
+    device.receive(total)
+    device.run_agent(total.count)
+    camera = device.start_camera()
+    runtime, _ = Runtime.restore(device.state / "models")
+    runtime.personalize(PersonalClassifier.read(device.work / "personal"))
+    of_file = [CLASSES[label] for label in runtime.infer(NEW_NCHW)[:, : len(CLASSES)].argmax(axis=1)]
+
+    def answers() -> list[str]:
+        classifier = caught_up(camera).of().classifier
+        return [classifier.classes[classifier.logits(camera.model.run(each)).argmax()] for each in NEW_NCHW]
+
+    runtime.set_pinned(is_pinned=True)
+    (device.data / "ant").rename(device.data / "elk")
+    assert answers() == of_file
+    runtime.set_pinned(is_pinned=False)
+    assert "elk" in answers()
 
 
 def test_the_only_device_of_a_fleet_runs_and_validates_the_common_classifier(tmp_path: Path, per_class: int) -> None:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -119,6 +120,21 @@ def test_a_rolled_back_model_is_rejected_until_another_arrives(tmp_path: Path, m
         again.install(models[1], slot_of(models[1], 2))
     again.install(models[2], slot_of(models[2], 3))
     assert again.current == slot_of(models[2], 3)
+
+
+def test_nothing_takes_the_place_of_a_pinned_model(tmp_path: Path, models: list[bytes]) -> None:
+    """BF-320. A pin also wins over an earlier rollback on the device."""
+    runtime = Runtime(tmp_path)
+    runtime.install(models[0], slot_of(models[0], 1))
+    runtime.install(models[1], slot_of(models[1], 2))
+    runtime.rollback()
+    runtime.install(models[1], replace(slot_of(models[1], 2), is_pinned=True))
+    with pytest.raises(NoModel, match="the fleet has pinned this model"):
+        Runtime.restore(tmp_path)[0].rollback()
+    (file,) = tmp_path.glob("*.onnx")
+    file.write_bytes(b"damaged")
+    assert runtime.drop_damaged()
+    assert runtime.current is None
 
 
 def test_there_is_nothing_to_infer_with_or_roll_back_to_at_first(tmp_path: Path, models: list[bytes]) -> None:
