@@ -4,13 +4,14 @@ A change is constructed without validation, since the aggregator's refusal says 
 """
 
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Annotated, Final
 from urllib.parse import quote
 
 import typer
 
-from bitfleet.aggregator.api.client import parse
+from bitfleet.aggregator.api.client import ClientError, parse
 from bitfleet.aggregator.api.views import outcomes, some_of
 from bitfleet.aggregator.api.views.changes import (
     CancelAnswer,
@@ -32,6 +33,7 @@ from bitfleet.aggregator.commands.console import (
     YesOption,
     confirm_irreversible,
     device_path,
+    has_user,
     id_of,
     print_json,
     report,
@@ -40,6 +42,7 @@ from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import say
 from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.text import printable
 
 OWN: Final = "own"
 DevicesArgument = Annotated[list[str] | None, typer.Argument(help="Ids or names of devices.", show_default=False)]
@@ -247,12 +250,21 @@ def forget(device: DeviceArgument, server: Server, as_json: JsonOption = False, 
     [bold]bitfleet device forget pi-kitchen[/bold]
     """
     path = device_path(server, device)
-    confirm_irreversible(f"Remove {device}, and delete the model versions that it has taught?", yes=yes)
+    losses = _losses(server, device) if has_user() and not yes else []
+    question = f"Remove {device}, and delete the model versions that it has taught?"
+    confirm_irreversible("\n".join([*losses, question]), yes=yes)
     answer = server.post(f"{path}/forget")
     if as_json:
         print_json(answer)
     else:
         report(outcomes.device_forgotten(device, parse(ForgottenView, answer)))
+
+
+def _losses(server: Server, device: str) -> list[str]:
+    with suppress(ClientError):  # a root has no preview for a removed device, but can forget it
+        preview = server.post("/bulk/revoke", {"devices": [device], "forget": True, "dry_run": True})
+        return [printable(warning) for warning in parse(ChangeAnswer, preview).warnings]
+    return []
 
 
 def cancel_change(server: Server, as_json: JsonOption = False) -> None:

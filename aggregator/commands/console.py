@@ -88,11 +88,11 @@ def device_path(server: Client, device: str) -> str:
 
 def confirm_irreversible(question: str, *, yes: bool) -> None:
     """Exit unless the user agrees. Scripts and background jobs cannot answer, and so are not asked."""
-    if not yes and _has_user():
+    if not yes and has_user():
         typer.confirm(f"This cannot be undone. {question}", abort=True, err=True)
 
 
-def _has_user() -> bool:
+def has_user() -> bool:
     if sys.stdin is None or not sys.stdin.isatty():
         return False
     try:

@@ -143,7 +143,7 @@ def explanation(device: DeviceDetail, *, verbose: bool = False) -> RenderableTyp
     """Say what a device runs, and why. `verbose` adds the cost and accuracy of each alternative."""
     called = f" ({device.display_name})" if device.display_name else ""
     parts: list[RenderableType] = [Text(device.id, "bold") + shown(f"{called} {decision(device)}")]
-    if not device.precision:
+    if device.revoked or not device.precision:
         return Group(*parts, *_troubles(device))
     parts += map(shown, (*device.notes, *device.doubts))
     choice = DeviceChoice.view(device.decision)

@@ -100,7 +100,7 @@ def _training(training: TrainingView, named: RungNamer) -> RenderableType:
 
 
 def pause(server: Server, job: JobOption = MAIN) -> None:
-    """Pause rounds until you run 'bitfleet job resume'. The current round will finish."""
+    """Pause rounds until you run 'bitfleet job resume'. If a round is running, it will finish."""
     server.post(query("/rounds/pause", job=job))
     report(outcomes.paused(spell("resume")))
 

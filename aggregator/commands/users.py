@@ -78,12 +78,13 @@ def approve(device: DeviceArgument, server: Server) -> None:
 
     [bold]bitfleet device approve pi-07[/bold]
     """
+    applicants = server.read_all(ApplicantView, "/applicants")
     server.post(f"/applicants/{quote(device, '')}/approve")
-    report(outcomes.approved(device))
+    report(outcomes.approved(device, was_rejected=any(each.rejected for each in applicants if each.device == device)))
 
 
 def reject(device: DeviceArgument, server: Server) -> None:
-    """Reject a pending device."""
+    """Reject a pending device. Its agent stops, and it can apply again with another token."""
     server.post(f"/applicants/{quote(device, '')}/reject")
     report(outcomes.rejected(device))
 

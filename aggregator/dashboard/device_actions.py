@@ -33,6 +33,8 @@ from bitfleet.protocol.costs.budget import MAINS, Budget
 
 _NAMED: Final = 10
 """The devices that a form lists."""
+_UNCHANGED: Final = "[leave as they are]"
+"""The value of a field whose devices differ, since an empty one removes the setting. No group can have this name."""
 
 
 def set_budget(visit: Visit, targets: Sequence[str]) -> Form:
@@ -88,6 +90,20 @@ def set_rung(visit: Visit, targets: Sequence[str]) -> Form:
         field=Field("rung", "Rung", known=known, hint="Such as W4A4@96. Empty or auto lets the fleet choose."),
         change=lambda typed: SetRung(action="set_rung", rung=typed or None),
     )
+
+
+def free_rung(visit: Visit, targets: Sequence[str]) -> Form:
+    members = _members(visit, targets)
+    form = _change_form(
+        visit,
+        members,
+        title=f"Let the fleet choose the rung of {_who(members)}?",
+        text="The fleet chooses the most accurate rung that fits.",
+        button="Let the fleet choose",
+        change=lambda _: SetRung(action="set_rung", rung=None),
+    )
+    rungs = [f"the rung of {each.id} is now {each.rung or 'not set'}" for each in members]
+    return replace(form, present=[*form.present, *rungs])
 
 
 def set_group(visit: Visit, targets: Sequence[str]) -> Form:
@@ -231,14 +247,14 @@ def _setting_form(
         field = replace(field, value=value_of(members[0]))
     else:
         values = [f"{value or 'none'} ({some_of(ids, 2)})" for value, ids in owners.items()]
-        field = replace(field, hint=f"They differ now: {some_of(values, 3)}. {field.hint}")
+        field = replace(field, value=_UNCHANGED, hint=f"They differ now: {some_of(values, 3)}. {field.hint}")
     form = _change_form(
         visit,
         members,
         title=f"{setting.capitalize()} of {_who(members)}",
         text=text,
         button=button,
-        change=lambda values: change(values[field.name]),
+        change=lambda values: None if values[field.name] == _UNCHANGED else change(values[field.name]),
         fields=[field],
     )
     settings = [f"the {setting} of {each.id} is now {value_of(each) or 'not set'}" for each in members]
@@ -253,13 +269,16 @@ def _change_form(
     title: str,
     text: str,
     button: str,
-    change: Callable[[Values], Change],
+    change: Callable[[Values], Change | None],
     fields: Sequence[Field] = (),
 ) -> Form:
+    """`change` returns None if the values ask for none."""
     ids = [each.id for each in members]
 
     def run(values: Values) -> Outcome:
         chosen = change(values)
+        if chosen is None:
+            return Outcome("Nothing was changed.")
         return outcomes.devices_changed(chosen, bulk.run(visit.api, Selection(devices=ids), chosen))
 
     return Form(
@@ -278,7 +297,9 @@ def _identity(member: DeviceSettings) -> str:
     return f"a device with the key {member.public_key[:16]}… has joined as {member.id}"
 
 
-def _preview(visit: Visit, ids: list[str], change: Change) -> Preview:
+def _preview(visit: Visit, ids: list[str], change: Change | None) -> Preview:
+    if change is None:
+        return Preview(["Nothing changes."])
     answer = bulk.run(visit.api, Selection(devices=ids, dry_run=True), change)
     return Preview(answer.summary, answer.warnings)
 
@@ -310,6 +331,7 @@ ACTIONS: Final = (
     set_budget,
     set_training_budget,
     set_rung,
+    free_rung,
     set_group,
     shut_out,
     release,

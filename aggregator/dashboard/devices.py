@@ -140,6 +140,8 @@ def read_device(visit: Visit, session: JobSession) -> Variables:
 
 
 def _question(device: DeviceDetail) -> str:
+    if device.revoked:
+        return "Which model does it get?"
     return f"Why {bits_and_pixels(device.precision)}?" if device.precision else "How many bits?"
 
 

@@ -257,6 +257,13 @@ def _as_sentence(line: str, targets: Sequence[str]) -> str:
     return line if is_name else line[:1].upper() + line[1:]
 
 
+def _targets(visit: Visit, entered: FormData) -> list[str]:
+    visit.require("status")
+    if "all" in entered:
+        return selected_devices(visit, set(map(str, entered.getlist("except"))))
+    return list(map(str, entered.getlist("target")))
+
+
 async def _entered(request: Request) -> FormData:
     return await request.form(max_files=0, max_fields=10_000)
 
@@ -271,12 +278,11 @@ def dialog_routes(dialogs: Dialogs) -> APIRouter:
 
     @router.post("/actions/{action}")
     def open_dialog(visit: VisitDep, action: str, entered: Entered) -> Response:
-        visit.require("status")
-        if "all" in entered:
-            targets = selected_devices(visit, set(map(str, entered.getlist("except"))))
-        else:
-            targets = list(map(str, entered.getlist("target")))
-        return dialogs.open(visit, action, targets or [visit.query.get("target", "")])
+        return dialogs.open(visit, action, _targets(visit, entered) or [visit.query.get("target", "")])
+
+    @router.post("/selection")
+    def count_selection(visit: VisitDep, entered: Entered) -> int:
+        return len(_targets(visit, entered))
 
     @router.post("/dialogs/{key}")
     def submit_dialog(visit: VisitDep, key: str, entered: Entered) -> Response:

@@ -44,7 +44,10 @@ def pause(visit: Visit, _: Sequence[str]) -> Form:
         visit.api.job_command(fleet_commands.pause)
         return outcomes.paused()
 
-    text = "The current round will finish. No new round starts until you resume."
+    text = "No new round starts until you resume."
+    with visit.api.context.store.reading() as session:
+        if round_controls(session, visit.api.context).can_abort:
+            text = f"The current round will finish. {text}"
     return Form(title="Pause rounds?", text=text, button="Pause", run=run)
 
 

@@ -13,7 +13,7 @@ from bitfleet.aggregator.api.control.cards import Card, address_warnings, earlie
 from bitfleet.aggregator.api.queries.devices import group_names
 from bitfleet.aggregator.api.queries.members import applicant_views
 from bitfleet.aggregator.api.views import outcomes
-from bitfleet.aggregator.api.views.members import RolloutRequest
+from bitfleet.aggregator.api.views.members import ApplicantView, RolloutRequest
 from bitfleet.aggregator.api.views.outcomes import Outcome
 from bitfleet.aggregator.dashboard.dialogs import Field, Form, Preview, Sheet, Values
 from bitfleet.aggregator.dashboard.proxies import url_for_devices
@@ -137,11 +137,12 @@ def _card_sheet(card: Card) -> Sheet:
 
 def approve(visit: Visit, targets: Sequence[str]) -> Form:
     device = targets[0]
-    key = _key_of_applicant(visit, device)
+    applicant = _applicant(visit, device)
+    key = applicant.public_key
 
     def run(_: Values) -> Outcome:
         visit.api.command(joining.approve, device)
-        return outcomes.approved(device)
+        return outcomes.approved(device, was_rejected=applicant.rejected)
 
     return Form(
         title=f"Let {device} join?",
@@ -154,7 +155,7 @@ def approve(visit: Visit, targets: Sequence[str]) -> Form:
 
 def reject(visit: Visit, targets: Sequence[str]) -> Form:
     device = targets[0]
-    key = _key_of_applicant(visit, device)
+    key = _applicant(visit, device).public_key
 
     def run(_: Values) -> Outcome:
         visit.api.command(joining.reject, device)
@@ -162,7 +163,7 @@ def reject(visit: Visit, targets: Sequence[str]) -> Form:
 
     return Form(
         title=f"Reject {device}?",
-        text="It cannot join with any token until you approve it.",
+        text=outcomes.REJECTION,
         button="Reject",
         run=run,
         present=[_application(device, key)],
@@ -174,12 +175,12 @@ def _application(device: str, key: str) -> str:
     return f"a device with the key {key} has applied as {device}"
 
 
-def _key_of_applicant(visit: Visit, device: str) -> str:
+def _applicant(visit: Visit, device: str) -> ApplicantView:
     with visit.api.fleet.store.reading() as session:
-        keys = {each.device: each.public_key for each in applicant_views(session)}
-    if device not in keys:
+        applicants = {each.device: each for each in applicant_views(session)}
+    if device not in applicants:
         raise CommandRefused(Fault.NOT_FOUND, f"device {device!r} is not waiting for approval")
-    return keys[device]
+    return applicants[device]
 
 
 # --- users ---

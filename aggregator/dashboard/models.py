@@ -3,6 +3,7 @@
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from statistics import median_low
 from typing import Final
 
 from bitfleet.aggregator.api.queries import Window
@@ -16,7 +17,9 @@ from bitfleet.aggregator.api.queries.page import (
     rungs_in_use,
     timeline_revision,
     version_count,
+    why_no_download,
 )
+from bitfleet.aggregator.api.queries.rounds import is_paused
 from bitfleet.aggregator.api.views import some_of
 from bitfleet.aggregator.api.views.models import LadderView, ModelView, PlaceView, is_unused, unused_rungs
 from bitfleet.aggregator.api.views.rounds import training_costs, training_results, training_state, training_title
@@ -57,6 +60,8 @@ def read_models(visit: Visit, session: JobSession) -> Variables:
         "rung_states": {row.rung.name: _rung_state(row) for row in rungs},
         "unused": unused_rungs(unused) if unused else "",
         "ladder_chart": ladder_chart(ladder, least_rungs=2),
+        "withheld": why_no_download(session),
+        "is_paused": is_paused(session),
         "can_export": bool(context.job.rungs),
         "chosen": chosen if exports else None,
         "made_from": _made_from(chosen) if chosen and chosen.coverage else "",
@@ -127,6 +132,8 @@ def _accuracy_range(model: ModelView) -> str:
 
 _BUDGETS: Final = 8
 """More lines would hide the rungs."""
+_CAPTIONS: Final = 3
+"""For the dots of one rung."""
 
 
 def ladder_chart(ladder: LadderView, least_rungs: int = 1) -> Variables | None:
@@ -138,7 +145,7 @@ def ladder_chart(ladder: LadderView, least_rungs: int = 1) -> Variables | None:
     if len(rungs) < least_rungs:
         return None
     rungs.sort(key=lambda rung: rung.picture_mj or 0.0)
-    budgets = ((place.picture_budget_mj, place.device) for place in reversed(ladder.devices))
+    budgets = ((place.picture_budget_mj, _name(place)) for place in reversed(ladder.devices))
     owners = {budget_mj: device for budget_mj, device in budgets if budget_mj is not None}
     return {
         "kind": "ladder",
@@ -153,15 +160,18 @@ def ladder_chart(ladder: LadderView, least_rungs: int = 1) -> Variables | None:
 
 
 def _dots(places: Sequence[PlaceView]) -> list[Variables]:
-    """The devices of a rung are close together, so only the middle one has a caption, which names them all."""
+    """Each dot of a rung names its devices. If there are too many dots, the middle one counts them all instead."""
     names = dict[float, list[str]]()
     for place in sorted(places, key=lambda place: place.picture_mj):
-        names.setdefault(place.picture_mj, []).append(place.device)
-    caption = ", ".join(place.device for place in places) if len(places) <= 2 else plural(len(places), "device")
-    return [
-        {"name": some_of(devices), "mj": mj, "caption": caption if index == (len(names) - 1) // 2 else ""}
-        for index, (mj, devices) in enumerate(names.items())
-    ]
+        names.setdefault(place.picture_mj, []).append(_name(place))
+    captions = {mj: ", ".join(same) if len(same) <= 2 else plural(len(same), "device") for mj, same in names.items()}
+    if len(names) > _CAPTIONS:
+        captions = {median_low(names): f"{len(places)} devices on this rung"}
+    return [{"name": some_of(same), "mj": mj, "caption": captions.get(mj, "")} for mj, same in names.items()]
+
+
+def _name(place: PlaceView) -> str:
+    return printable(place.display_name or place.device)
 
 
 # --- fine-tuning runs ---

@@ -8,7 +8,7 @@ from typing import Final
 from bitfleet.aggregator.api.queries import Window
 from bitfleet.aggregator.api.queries.fleet import how_to_rate, privacy_view, status_view
 from bitfleet.aggregator.api.queries.ladder import ladder_view
-from bitfleet.aggregator.api.queries.page import awaited_devices
+from bitfleet.aggregator.api.queries.page import awaited_devices, device_settings
 from bitfleet.aggregator.api.queries.rounds import round_views
 from bitfleet.aggregator.api.views.fleet import StatusView, leaf_table, outlook
 from bitfleet.aggregator.api.views.rounds import round_table
@@ -157,6 +157,9 @@ def _remedies(visit: Visit, session: JobSession, problem: Problem) -> Iterator[R
         yield Remedy(_FOR_DEVICE[problem.action], problem.action, problem.devices[0])
     elif problem.action == "approve":
         yield from (Remedy(f"Approve {name}", "approve", name) for name in problem.devices[:NAMED])
+    if problem.kind is Kind.BUDGET:
+        named = device_settings(session, visit.api.fleet, problem.devices[:NAMED])
+        yield from (Remedy(f"Let the fleet choose for {each.id}", "free_rung", each.id) for each in named if each.rung)
 
 
 def _answers_to_fall(visit: Visit, session: JobSession) -> Iterator[Remedy]:

@@ -41,7 +41,7 @@ MOST_ROWS: Final = 2000
 """The most rows that a browser can draw within a second."""
 FRESH_FOR_S: Final = 30.0
 """Some things change without an event, such as a device timing out or a token expiring."""
-_ROUTES: Final = {"add_card": "create_token"}
+_ROUTES: Final = {"add_card": "create_token", "free_rung": "set_rung"}
 """An action has the name of the API's route that does the same. Those without one need the role of another route."""
 
 

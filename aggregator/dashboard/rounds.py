@@ -7,7 +7,7 @@ from typing import Final
 
 from bitfleet.aggregator.api.queries import Window, rung_namer_at
 from bitfleet.aggregator.api.queries.devices import DeviceFilter, device_views
-from bitfleet.aggregator.api.queries.page import round_count, round_energy
+from bitfleet.aggregator.api.queries.page import display_names, round_count, round_energy
 from bitfleet.aggregator.api.queries.rounds import round_controls, round_detail, round_views
 from bitfleet.aggregator.api.views.devices import DeviceView
 from bitfleet.aggregator.api.views.energy import PURPOSES, energy_sum
@@ -57,6 +57,7 @@ def read_round(visit: Visit, session: JobSession) -> Variables:
     if detail is None:
         raise CommandRefused(Fault.NOT_FOUND, f"There is no round {text}.")
     offers = sorted(detail.offers, key=_urgency)[: visit.shown(_LANES)]
+    late = detail.late[: visit.shown(_LANES)]
     names = [task.device for task in offers] if detail.state in ACCEPTING else []
     devices = {each.id: each for each in device_views(session, context.fleet, only=DeviceFilter(ids=names)).rows}
     energy = round_energy(session, detail.number)
@@ -68,7 +69,8 @@ def read_round(visit: Visit, session: JobSession) -> Variables:
         "needed": context.job.quorum_of(len(detail.offers)),
         "energy": [f"{name} {spent}" for purpose, name in PURPOSES.items() if (spent := energy_sum(energy, [purpose]))],
         "offers": offers,
-        "late": detail.late[: visit.shown(_LANES)],
+        "late": late,
+        "display_names": display_names(session, [task.device for task in (*offers, *late)]),
         "step": _LANES,
         "devices": devices,
         "lanes": [_lane(task, devices, detail, visit.now) for task in offers],

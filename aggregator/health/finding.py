@@ -319,7 +319,7 @@ def _own_kernels(known: FleetFacts) -> Iterator[Problem]:
 def _applicants(known: FleetFacts) -> Iterator[Problem]:
     if names := tuple(known.applicants):
         summary = f"{subject(names)} {_is(len(names))} waiting for approval"
-        remedy = "Compare the public key with that of the device, then approve it."
+        remedy = "Compare the public key with the one in the device's log, then approve it."
         command = spell("approve", names[0])
         since = min(known.applicants.values())
         yield Problem(Kind.APPROVAL, Severity.WARNING, summary, remedy, command, "approve", since, devices=names)

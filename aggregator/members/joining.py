@@ -198,7 +198,7 @@ def approve(fleet: FleetContext, device: str) -> None:
 
 
 def reject(fleet: FleetContext, device: str) -> None:
-    """Reject a pending device. It is informed, and can apply again with another token."""
+    """Reject a pending device. Its agent stops. It can apply again with another token, or be approved after all."""
     with fleet.store.transaction() as session:
         _waiting(session, device).rejected = True
 

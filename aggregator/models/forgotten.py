@@ -16,7 +16,7 @@ from bitfleet.aggregator.storage import entries, stored_devices, stored_rounds, 
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Export, Model, Round, Task
+from bitfleet.aggregator.storage.tables import Export, Model, Pause, Round, Task
 
 Spans = dict[int, int]
 """The first version of each span, by its last. Devices that are forgotten together then share one."""
@@ -111,6 +111,8 @@ def why_withheld(session: JobSession, row: Model) -> str:
     cause = f"model version {row.version} has learned from a device that was forgotten"
     if not is_in_service(session, row):
         return cause
+    if session.get(Pause, ()):
+        return f"{cause}, and rounds are paused: resume them to get the next version"
     return f"{cause}: wait until the running fleet has made the next version"
 
 

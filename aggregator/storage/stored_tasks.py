@@ -153,13 +153,13 @@ def jobs_with_updates(session: JobSession, device: str) -> set[str]:
     return {job for query in queries for job in session.scalars(query)}
 
 
-def first_taught(session: JobSession, device: str, after: float) -> int | None:
-    """Return the round of a device's first sums or training after a time. 0 if that round may have been deleted."""
-    pruned = select(PrunedUpdates).filter_by(device=device, refusal="").where(PrunedUpdates.last_at > after)
-    if session.scalar(pruned) is not None:
+def first_taught(session: JobSession, devices: Collection[str], after: float) -> int | None:
+    """Return the round of the devices' first sums or training after a time. 0 if that round may have been deleted."""
+    pruned = select(PrunedUpdates).filter_by(refusal="").where(PrunedUpdates.last_at > after)
+    if session.scalar(pruned.where(PrunedUpdates.device.in_(devices)).limit(1)) is not None:
         return 0
     rounds = select(Update.round).join(Round, IS_ROUND_OF_UPDATE).where(Round.kind != RoundCode.SCORE)
-    rounds = rounds.where(Update.device == device, Update.accepted, Update.received_at > after)
+    rounds = rounds.where(Update.device.in_(devices), Update.accepted, Update.received_at > after)
     return session.scalar(rounds.order_by(Update.round).limit(1))
 
 

@@ -185,7 +185,8 @@ class Provisioner:
                     return self._ask(member, token, Trust(folder))
                 except Pending:
                     self._enter(Lifecycle.PENDING)
-                    waiting.report(f"approval: {spell('approve')} {self.config.device}, on the aggregator")
+                    key = f"its public key begins with {self.key.public.raw.hex()[:16]}"
+                    waiting.report(f"approval: {spell('approve')} {self.config.device}, on the aggregator; {key}")
                 except Unavailable as error:
                     left_s = self._left_s(began_s, stays=stays)
                     if left_s <= 0:

@@ -57,7 +57,7 @@ class Pending(JoinError):
 
 
 class TokenRefused(JoinError):
-    """The token is unknown, used up or expired."""
+    """The token is unknown, used up or expired, or an operator has rejected the device that used it."""
 
 
 class Redirected(JoinError):
@@ -154,6 +154,9 @@ def unreachable(url: str, error: Exception) -> Unavailable:
 
 def _refused(aggregator: str, device: str, status: int, detail: str) -> JoinError:
     match status:
+        case HTTPStatus.FORBIDDEN if "rejected by an operator" in detail:
+            advice = f"have it approved ({spell('approve', device)}) and start it again, or apply with another token"
+            return TokenRefused(f"{aggregator}: {detail}; {advice}")
         case HTTPStatus.UNAUTHORIZED | HTTPStatus.FORBIDDEN:
             advice = f"ask the operator for a new one ({spell('token')}), or choose another name (--device)"
             return TokenRefused(f"{aggregator}: token rejected ({detail}); {advice}")

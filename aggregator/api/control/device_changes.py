@@ -3,17 +3,15 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from math import isfinite
-from typing import NamedTuple
 
 from sqlalchemy import func, select
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.api.control.effects import choice_of, describe_effects, effect_on, rung_namer_of
-from bitfleet.aggregator.api.views import some_of
+from bitfleet.aggregator.api.control.effects import Before, choice_of, describe_effects, effect_on, rung_namer_of
+from bitfleet.aggregator.api.views import outcomes, some_of
 from bitfleet.aggregator.api.views.changes import (
     Change,
     ChangeAnswer,
-    Choice,
     Effect,
     Release,
     Revoke,
@@ -26,7 +24,7 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import credentials, display_names, joining
-from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.models import exports, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.round_cost import stated_training_j
 from bitfleet.aggregator.scheduler import balance, decisions, energy_ledger, quarantine
@@ -47,7 +45,7 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
     with fleet.store.reading() as session:
         rows = _affected(session, ids, change)
         before = _before(session, rows, change)
-        warnings = list(_shortages(session, fleet, rows, change))
+        warnings = _warnings(session, fleet, rows, change)
         session.expunge_all()  # changes to the rows now stay in memory
         match change:
             case SetBudget(action="set_budget"):
@@ -75,7 +73,7 @@ def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnsw
         pending = entries.PENDING_CHANGE.get(session, entries.FLEET)
         if pending and not (isinstance(change, Revoke) or set(ids).isdisjoint(pending.devices)):
             raise still_changing(pending)
-        warnings = list(_shortages(session, fleet, rows, change))
+        warnings = _warnings(session, fleet, rows, change)
         answer = answer_for(session, fleet, change, rows, apply_to(session, fleet, rows, change), warnings)
     if isinstance(change, Revoke):
         disconnect(fleet, rows)
@@ -120,11 +118,11 @@ def _settle_stopped_changes(session: JobSession, ids: set[str], change: Change) 
 
 
 def check(fleet: FleetContext, ids: Sequence[str], change: Change) -> tuple[list[str], list[str]]:
-    """Raise what `apply` would raise, or else return the devices that it affects, and its warnings of too few."""
+    """Raise what `apply` would raise, or else return the devices that it affects, and its warnings."""
     with fleet.store.reading() as session:
         rows = _affected(session, ids, change, is_brief=True)
         affected = [row.id for row in rows]
-        warnings = list(_shortages(session, fleet, rows, change))
+        warnings = _warnings(session, fleet, rows, change)
     if isinstance(change, SetRung):
         with fleet.store.reading() as session:
             for portion in devices.by_id_in_portions(session, affected):
@@ -189,16 +187,9 @@ def _affected(session: JobSession, ids: Sequence[str], change: Change, *, is_bri
     return rows
 
 
-class _Before(NamedTuple):
-    """A device's precision before a change, and the setting that the change removes."""
-
-    choice: Choice | None
-    removed: str
-
-
-def _before(session: JobSession, rows: Sequence[Device], change: Change) -> list[_Before]:
+def _before(session: JobSession, rows: Sequence[Device], change: Change) -> list[Before]:
     training_j = devices.training_budgets(session) if change.action == "set_training_budget" else {}
-    return [_Before(choice_of(session, row), _removed(row, change, training_j.get(row.id))) for row in rows]
+    return [Before(choice_of(session, row), _removed(row, change, training_j.get(row.id)), row.revoked) for row in rows]
 
 
 def _removed(row: Device, change: Change, training_j: float | None) -> str:
@@ -223,10 +214,10 @@ def _lost_limit(name: str, by_operator: Budget | None, in_force: Budget, new: Bu
 
 
 def _effects(
-    session: JobSession, fleet: FleetContext, rows: Sequence[Device], before: Sequence[_Before]
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], before: Sequence[Before]
 ) -> list[Effect]:
     return [
-        effect_on(session, row, earlier.choice, rung_namer_of(fleet, row.job), removed=earlier.removed)
+        effect_on(session, row, earlier, rung_namer_of(fleet, row.job))
         for row, earlier in zip(rows, before, strict=True)
     ]
 
@@ -255,6 +246,28 @@ def _by_job(
         if members := [row for row in rows if row.job == name and not row.revoked]:
             session.enter(name)
             yield context, members
+
+
+def _warnings(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: Change) -> list[str]:
+    """Warn of what a change does to whole jobs. Call this before it is made."""
+    losses = _losses(session, fleet, [row.id for row in rows]) if change.action == "forget" else ()
+    return [*losses, *_shortages(session, fleet, rows, change)]
+
+
+def _losses(session: JobSession, fleet: FleetContext, ids: Sequence[str]) -> Iterator[str]:
+    """Say what forgetting takes from each job that the devices have worked for."""
+    for name, context in fleet.jobs.items():
+        session.enter(name)
+        first = forgetting.first_taught(session, ids)
+        if first is None:
+            continue
+        rungs = [context.job.rung_name(rung) for rung in forgetting.rungs_tuned_by(session, ids)]
+        who = "it" if len(ids) == 1 else "they"
+        is_from_scratch = not versions.current(session).backbone
+        losses = outcomes.forgetting_losses(rungs, max(first, 1), who=who, is_from_scratch=is_from_scratch)
+        if forgetting.waits_for_resume(session):
+            losses.append(outcomes.FORGETTING_WAITS)
+        yield from (f"Job {name}: {loss}" if len(fleet.jobs) > 1 else loss for loss in losses)
 
 
 def _shortages(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: Change) -> Iterator[str]:

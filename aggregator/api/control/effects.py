@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from sqlalchemy import select
 
@@ -32,7 +32,7 @@ PARTICIPATION: Final = {
     "quarantine": "The fleet stops learning from {}. Quarantined devices keep their model.",
     "release": "The fleet learns from {} again.",
     "revoke": "The fleet loses {}. The model keeps what it has learned.",
-    "forget": "The fleet loses {}. A pretrained model forgets these pictures; one trained from scratch does not.",
+    "forget": "The fleet loses {}.",
 }
 _SUCCESSOR: Final = "A board that joins under the name of a removed one gets its group and its budgets."
 _NAMED_REMOVALS: Final = 5
@@ -48,7 +48,15 @@ def choice_of(session: JobSession, device: Device) -> Choice | None:
     return _choice(session, device, need) if need else None
 
 
-def effect_on(session: JobSession, device: Device, before: Choice | None, named: RungNamer, *, removed: str) -> Effect:
+class Before(NamedTuple):
+    """A device's precision and membership before a change, and the setting that the change removes."""
+
+    choice: Choice | None
+    removed: str
+    is_revoked: bool
+
+
+def effect_on(session: JobSession, device: Device, before: Before, named: RungNamer) -> Effect:
     """The effect on a device whose row has been changed."""
     choice = device.choice
     fixed = choice.alternative(device.fixed_rung)
@@ -62,7 +70,7 @@ def effect_on(session: JobSession, device: Device, before: Choice | None, named:
     return Effect(
         device=device.id,
         pictures=device.info_or_blank.samples,
-        before=before,
+        before=before.choice,
         after=choice_of(session, device),
         better=_choice(session, device, better) if better else None,
         needs_j_per_day=advised.j_per_day if advised and not fixed else None,
@@ -79,7 +87,8 @@ def effect_on(session: JobSession, device: Device, before: Choice | None, named:
         idle_wh_per_day=budgets.idle_j(device) / J_PER_WH if knows_board else None,
         is_below_idle=budgets.is_below_idle(device),
         battery_days=budget.battery_days(_whole_board_j(device, day)) if knows_board else None,
-        removed=removed,
+        removed=before.removed,
+        was_removed=before.is_revoked,
         is_offline=device.status == Status.OFFLINE,
     )
 
@@ -127,6 +136,7 @@ def _choice(session: JobSession, device: Device, need: Alternative) -> Choice:
         estimated=bool(measured) and precision not in measured,
         j_per_day=need.j_per_day,
         day_j=day.total_j,
+        idle_j=day.idle_board.joules,
     )
 
 
@@ -146,9 +156,7 @@ def _accuracies(session: JobSession) -> dict[str, float | None]:
 def describe_effects(change: Change, effects: list[Effect], fleet: FleetContext | None = None) -> ChangeAnswer:
     """The effects, and sentences about them; devices with the same outcome share a sentence."""
     if change.action in PARTICIPATION:
-        whom = f"{plural(len(effects), 'device')} with {plural(sum(each.pictures for each in effects), 'picture')}"
-        summary = [PARTICIPATION[change.action].format(whom)]
-        return ChangeAnswer(effects=effects, summary=[*summary, _SUCCESSOR] if isinstance(change, Revoke) else summary)
+        return ChangeAnswer(effects=effects, summary=list(_participation(change, effects)))
     if change.action == "set_training_budget":
         return ChangeAnswer(effects=effects, warnings=list(_removals(effects)))
     summary = []
@@ -156,6 +164,21 @@ def describe_effects(change: Change, effects: list[Effect], fleet: FleetContext 
         named = _rung_namer_for(fleet, same)
         summary.append(f"{_names(same)}: {' '.join(_outcome(same, named))}")
     return ChangeAnswer(effects=effects, summary=summary, warnings=[*_removals(effects), *_warnings(effects)])
+
+
+def _participation(change: Change, effects: Sequence[Effect]) -> Iterator[str]:
+    if members := [each for each in effects if not each.was_removed]:
+        yield PARTICIPATION[change.action].format(f"{plural(len(members), 'device')} with {_pictures(members)}")
+    if removed := [each for each in effects if each.was_removed]:
+        yield f"{_names(removed)} {'was' if len(removed) == 1 else 'were'} already removed."
+    if change.action == "forget":
+        yield f"A pretrained model forgets {_pictures(effects)}; one trained from scratch does not."
+    if isinstance(change, Revoke):
+        yield _SUCCESSOR
+
+
+def _pictures(effects: Sequence[Effect]) -> str:
+    return plural(sum(each.pictures for each in effects), "picture")
 
 
 def _rung_namer_for(fleet: FleetContext | None, effects: Sequence[Effect]) -> RungNamer:
@@ -201,7 +224,7 @@ def _outcome(same: Sequence[Effect], named: RungNamer) -> Iterator[str]:
     else:
         accuracy = _accuracy(after) if after.accuracy is None else f"{_accuracy(before)} → {_accuracy(after)}"
         yield f"{named(before.precision)} → {_weights(after, named)}, accuracy {accuracy}."
-        yield f"Whole day: {_range(each.before for each in same)} → {energy} J/day."
+        yield _compared_days(same)
     if awaited := same[0].awaited:
         energy = _range(each.awaited for each in same)
         verb = "takes" if same[0].fixed else "fits with"
@@ -215,6 +238,16 @@ def _outcome(same: Sequence[Effect], named: RungNamer) -> Iterator[str]:
         yield f"That is for {_between(pictures)} pictures a day."
     if days := [each.battery_days for each in same if each.battery_days]:
         yield f"The battery lasts about {_between([round(each, 1) for each in days])} days (modelled)."
+
+
+def _compared_days(same: Sequence[Effect]) -> str:
+    """Only a budget in watt-hours counts idle power, so a change of unit is compared without it."""
+    pairs = [(each.before, each.after) for each in same if each.before and each.after]
+    if all(bool(before.idle_j) == bool(after.idle_j) for before, after in pairs):
+        return f"Whole day: {_range(each.before for each in same)} → {_range(each.after for each in same)} J/day."
+    before_j = _between([before.day_j - before.idle_j for before, _ in pairs])
+    after_j = _between([after.day_j - after.idle_j for _, after in pairs])
+    return f"Whole day without idle power: {before_j} → {after_j} J/day."
 
 
 def _as_budget(same: Sequence[Effect]) -> str:

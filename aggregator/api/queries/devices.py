@@ -123,7 +123,7 @@ def device_counts(session: JobSession) -> dict[str, int]:
 
 
 def group_names(session: JobSession) -> list[str]:
-    return sorted(session.scalars(select(Device.group).where(Device.group != "").distinct()))
+    return sorted(session.scalars(select(Device.group).where(Device.group != "", ~Device.revoked).distinct()))
 
 
 def device_views(
@@ -154,7 +154,8 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> Device
     newest = select(Update).where(Update.device == name).order_by(Update.received_at.desc()).limit(RECEIPTS_SHOWN)
     counts = session.scalars(select(RefusalCount).where(RefusalCount.device == name))
     context = fleet.jobs[row.job]
-    model = model_on(session, context, row)
+    runs = standing[name]["model_precision"]
+    model = model_on(session, context, row, runs)
     is_use_known = standing[name]["used_j_per_day"] is not None
     return view(
         DeviceDetail,
@@ -164,7 +165,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> Device
         public_key=row.public_key.hex(),
         reason_code=row.choice.code,
         notes=_notes(row, context.job.rung_name),
-        day=_day_view(row, standing[name]["model_precision"], now, is_use_known=is_use_known),
+        day=_day_view(row, runs, now, is_use_known=is_use_known),
         feasible=row.choice.feasible,
         smallest_budget=advice.smallest(row) if advice.is_too_small(row) and row.choice.code not in PREPARING else "",
         doubts=list(row.choice.doubts),
@@ -316,7 +317,7 @@ def _quarantine(session: JobSession, row: Device) -> Quarantine:
 def _day_view(device: Device, runs: str, now: float, *, is_use_known: bool) -> DayView | None:
     """Describe the day at the chosen precision, if there is one. The device still `runs` another while it moves."""
     planned = budgets.planned_day(device)
-    if planned is None:
+    if planned is None or device.revoked:
         return None
     running = device.choice.alternative(runs) or device.choice.alternative(device.precision) or Alternative()
     used = used_day(device, running.energy_mj) if is_use_known else None

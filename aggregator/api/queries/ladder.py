@@ -132,6 +132,7 @@ def _place(row: Device, need: Alternative) -> PlaceView:
     allowed_mj = for_pictures_j * MJ_PER_J / pictures if for_pictures_j is not None and pictures else None
     return PlaceView(
         device=row.id,
+        display_name=row.display_name,
         precision=need.precision,
         moving_to="" if need.precision == row.precision else row.precision,
         energy_mj=need.energy_mj,

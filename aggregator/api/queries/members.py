@@ -58,6 +58,7 @@ def device_agent_view(status: rollout.RolloutStatus) -> DeviceAgentView:
     info = status.device.info_or_blank
     return DeviceAgentView(
         device=status.device.id,
+        display_name=status.device.display_name,
         version=info.version,
         build=info.build,
         standing=status.state,

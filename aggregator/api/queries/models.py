@@ -23,7 +23,7 @@ from bitfleet.aggregator.api.views.models import (
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.model_states import Deployed
-from bitfleet.aggregator.models import classes, deployed, evaluation, exports, forgotten, versions
+from bitfleet.aggregator.models import classes, deployed, evaluation, forgotten, versions
 from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.models.evaluation import Evaluation, fine_tuned_without
 from bitfleet.aggregator.rounds.kinds import masked_solve
@@ -153,12 +153,14 @@ def running_models(session: JobSession, context: JobContext, running: Sequence[D
     return list(by_rung.values())
 
 
-def model_on(session: JobSession, context: JobContext, device: Device) -> RunningModel | None:
-    """Describe the file that a device has announced. The version in its telemetry may lag behind."""
+def model_on(session: JobSession, context: JobContext, device: Device, precision: str) -> RunningModel | None:
+    """Describe the model that a device runs at `precision`. While it switches, it may announce another file."""
     version = stored_models.newest_with_file(session, device.model_digest)
-    files = () if version is None else exports.of_version(session, version)
-    running = [Deployed(file.version, file.precision, 1, None) for file in files if file.digest == device.model_digest]
-    return next(iter(running_models(session, context, running)), None)
+    if version is None:
+        return None
+    if session.get(Export, (version, precision)) is None:
+        version = device.report.model_version
+    return next(iter(running_models(session, context, [Deployed(version, precision, 1, None)])), None)
 
 
 def accuracy_on(session: JobSession, device: Device, model: RunningModel | None) -> str:

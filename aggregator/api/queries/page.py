@@ -21,6 +21,7 @@ from bitfleet.aggregator.api.views.models import LadderView, RungView
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import evaluation, forgotten, versions
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.feed import Feed
@@ -88,8 +89,12 @@ def sorted_devices(
 
 def chosen_precisions(session: JobSession) -> list[str]:
     """List the precisions of the job's devices, from the most bits."""
-    chosen = select(Device.precision).where(Device.precision != "", Device.job == session.job).distinct()
-    return sorted(session.scalars(chosen), key=weight_bits, reverse=True)
+    chosen = select(Device.precision).where(~Device.revoked, Device.precision != "", Device.job == session.job)
+    return sorted(session.scalars(chosen.distinct()), key=weight_bits, reverse=True)
+
+
+def display_names(session: JobSession, ids: Sequence[str]) -> dict[str, str]:
+    return dict(session.execute(select(Device.id, Device.display_name).where(Device.id.in_(ids))).all())
 
 
 def device_settings(session: JobSession, fleet: FleetContext, ids: Sequence[str]) -> list[DeviceSettings]:
@@ -184,6 +189,12 @@ def model_file(session: JobSession, fleet: FleetContext, version: int, precision
     if row is None or not forgotten.can_download(session, fleet.blobs, row.digest):
         return None
     return ModelFile(version, precision, row.digest, row.model_bytes)
+
+
+def why_no_download(session: JobSession) -> str:
+    """Say why the job's current version is withheld. Empty if it is not."""
+    top = versions.released(session).get(TOP_RUNG)
+    return forgotten.why_withheld(session, top) if top and forgotten.is_withheld(session, top) else ""
 
 
 def rungs_in_use(

@@ -189,7 +189,10 @@ def _run_everywhere(api: ApiContext, request: Request, selection: Selection, cha
         raise CommandRefused(Fault.CONFLICT, "none of these devices is in quarantine")
     if not selection.dry_run:
         found = _apply([aggregators[name] for name, preview in previews.items() if preview.effects], selection)
-    return describe_effects(change, found, api.fleet).model_copy(update=unknown)
+    answer = describe_effects(change, found, api.fleet).model_copy(update=unknown)
+    if change.action == "forget":  # the effects do not tell which versions are lost
+        answer.warnings += dict.fromkeys(warning for preview in previews.values() for warning in preview.warnings)
+    return answer
 
 
 def _ask(request: Request, leaf: Leaf, selection: Selection) -> ChangeAnswer:

@@ -63,6 +63,7 @@ class ForgottenView(View):
     first_version: int | None = Field(
         default=None, description="the versions from this one to the newest are withheld; null if it has taught none"
     )
+    waits_for_resume: bool = Field(default=False, description="rounds are paused, so those versions get no successor")
 
 
 # --- several devices ---
@@ -169,6 +170,7 @@ class Choice:
     estimated: bool = Field(description="whether the accuracy is derived from that of other precisions")
     j_per_day: float = Field(description="for the network alone")
     day_j: float = Field(description="the total of the device's day at this precision")
+    idle_j: float = Field(default=0.0, description="the board's idle power in it; 0 unless the budget is in watt-hours")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,6 +198,7 @@ class Effect:
     battery_days: float | None = Field(default=None, description="how long the budget's battery lasts without training")
     removed: str = Field(default="", description="the setting that it loses", examples=["budget of 80 Wh a day"])
     is_offline: bool = Field(default=False, description="it learns of the change only when it connects")
+    was_removed: bool = Field(default=False, description="it had been removed before this change")
 
 
 class ChangeAnswer(View):

@@ -132,7 +132,7 @@ class DeviceDetail(DeviceView):
     decision: dict[str, Any] = Field(description="the inputs to the choice of its precision")
     reason_code: str = Field(default="", description="the kind of `reason`, such as best, awaits or nothing-fits")
     notes: list[str] = Field(default=[], description="advice that follows `reason`, a sentence each")
-    day: DayView | None = Field(default=None, description="null until a precision is chosen")
+    day: DayView | None = Field(default=None, description="null until a precision is chosen, and once it is removed")
     feasible: bool = Field(description="whether it stays within its limits")
     smallest_budget: str = Field(default="", description="the smallest that works, if its budget is smaller")
     doubts: list[str] = Field(description="implausible measurements that are ignored, with reasons")
@@ -198,11 +198,9 @@ def device_table(devices: Sequence[DeviceView]) -> Table[DeviceView]:
 def _version(device: DeviceView) -> str:
     if not device.has_model:
         return "none yet"
-    return (
-        f"{device.model_version}, {device.versions_behind} behind"
-        if device.versions_behind
-        else str(device.model_version)
-    )
+    if device.versions_behind:
+        return f"{device.model_version} (newest is {device.model_version + device.versions_behind})"
+    return str(device.model_version)
 
 
 def _budget_cell(device: DeviceView) -> str:
@@ -261,7 +259,7 @@ def model_line(device: DeviceDetail) -> str:
         return "none yet"
     named = rung_namer(device.architecture)
     title = model_title(device.model) if device.model else named(device.model_precision)
-    moving = f"moving to {named(device.moving_to)}" if device.moving_to else ""
+    moving = f"moving to {named(device.moving_to)}" if device.moving_to and not device.revoked else ""
     return ", ".join(filter(None, [title, f"version {device.model_version}", moving]))
 
 

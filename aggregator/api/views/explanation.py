@@ -20,6 +20,8 @@ _ACCURACY_SOURCES: Final = {"rated": "measured", "prior": "estimated"}
 
 def decision(device: DeviceDetail) -> str:
     """Say what a device runs, and why. Its name, or `It`, goes before this."""
+    if device.revoked:
+        return "was removed from the fleet, and gets no more models."
     if not device.precision:
         return f"has no precision yet; {device.reason or 'one is chosen when the next round starts'}."
     verb = "runs" if device.has_model else "has no model yet, and gets"

@@ -198,6 +198,7 @@ class DeviceAgentView(View):
     """Which agent a device runs, and why."""
 
     device: str
+    display_name: str = Field(default="", description="empty if none is set")
     version: str
     build: str = Field(description="the bundle build that it needs; empty if it cannot update remotely")
     standing: str = Field(description="current, asked, failed, lost, later or closed")
@@ -225,6 +226,7 @@ def _rollout(agent: AgentView) -> str:
 def device_agent_table(devices: Sequence[DeviceAgentView]) -> Table[DeviceAgentView]:
     columns: list[Column[DeviceAgentView]] = [
         Column("device", lambda row: row.device),
+        Column("name", lambda row: row.display_name),
         Column("version", lambda row: row.version),
         Column("build", lambda row: row.build),
         Column("state", lambda row: row.standing),

@@ -227,6 +227,7 @@ class PlaceView(View):
     """A device on its rung."""
 
     device: str
+    display_name: str = Field(default="", description="empty if none is set")
     precision: str = Field(description="the rung that it runs; its chosen one until it has a model")
     moving_to: str = Field(default="", description="its chosen rung, as long as it still runs another")
     energy_mj: float = Field(description="of one inference")

@@ -7,6 +7,7 @@ one that resumes rounds; the page has a button for that.
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import tzinfo
+from typing import Final
 
 from bitfleet.aggregator.api.views import at, some_of
 from bitfleet.aggregator.api.views.changes import (
@@ -100,23 +101,37 @@ def _offline(effects: Sequence[Effect]) -> str:
     return f"{names[0]} is offline, and gets this when it connects." if names else ""
 
 
+FORGETTING_WAITS: Final = (
+    "Rounds are paused: until you resume them, the next version is not made, and devices keep their model."
+)
+
+
+def forgetting_losses(rungs: Sequence[str], first_version: int | None, *, who: str, is_from_scratch: bool) -> list[str]:
+    """Say what forgetting takes from a job, both before and afterwards. `who` is `it` or `they`."""
+    losses = []
+    if rungs:
+        tuned = f"{who.capitalize()} helped to fine-tune {', '.join(rungs)}"
+        losses.append(f"{tuned}: those layers return to the pretrained network.")
+    if first_version:
+        when = " once they are replaced" if is_from_scratch else ""
+        losses.append(f"The versions that {who} taught, from {first_version} on, cannot be exported or restored{when}.")
+    return losses
+
+
 def device_forgotten(device: str, answer: ForgottenView) -> Outcome:
     notes = []
     if answer.pictures:
         notes.append(f"The next version is made without its {plural(answer.pictures, 'picture')}.")
-    if answer.rungs:
-        notes.append(
-            f"It helped to fine-tune {', '.join(answer.rungs)}: those layers return to the pretrained network."
-        )
-    if first := answer.first_version:
-        when = " once they are replaced" if answer.trained_rounds else ""
-        notes.append(f"The versions that it taught, from {first} on, cannot be exported or restored{when}.")
+    notes += forgetting_losses(
+        answer.rungs, answer.first_version, who="it", is_from_scratch=bool(answer.trained_rounds)
+    )
+    if answer.first_version:
         notes.append("Copies remain in earlier backups, in exported files and on devices.")
     if answer.trained_rounds:
         notes.append(f"Layers that it helped to train in {plural(answer.trained_rounds, 'round')} stay as they are.")
         if answer.before is not None:
             notes.append(f"To undo that too, roll back: {spell('restore')} {answer.before}")
-    return Outcome(f"{device} is removed from the fleet.", notes=notes)
+    return Outcome(f"{device} is removed from the fleet.", FORGETTING_WAITS if answer.waits_for_resume else "", notes)
 
 
 def renamed(device: str, name: str) -> Outcome:
@@ -133,7 +148,7 @@ def change_cancelled(answer: CancelAnswer) -> Outcome:
 
 def paused(command: str = "") -> Outcome:
     resume = f"run '{command}'" if command else "resume them"
-    return Outcome(f"rounds are paused: the current round will finish, and no new round starts until you {resume}")
+    return Outcome(f"rounds are paused: no new round starts until you {resume}")
 
 
 def resumed() -> Outcome:
@@ -185,12 +200,16 @@ def labels_accepted(device: str) -> Outcome:
 # --- members and the service ---
 
 
-def approved(device: str) -> Outcome:
-    return Outcome(f"{device} is a member of the fleet")
+REJECTION: Final = "Its agent stops. It can apply again with another token, and you can still approve it."
+
+
+def approved(device: str, *, was_rejected: bool) -> Outcome:
+    waits_for = "If the rejection has stopped its agent, start that again." if was_rejected else ""
+    return Outcome(f"{device} is a member of the fleet", waits_for)
 
 
 def rejected(device: str) -> Outcome:
-    return Outcome(f"{device} is rejected")
+    return Outcome(f"{device} is rejected", notes=[REJECTION])
 
 
 def token_revoked(name: str) -> Outcome:

@@ -8,6 +8,7 @@ const GREY = "#8c959f";
 const LINE = { lineStyle: { color: "rgba(140, 149, 159, 0.25)" } };
 const LABEL_GAP_PX = 8;
 const LABEL_HEIGHT_PX = 14;
+const BELOW_BUDGETS_PX = 40; // from the top of the ladder's chart
 
 const when = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "short" });
 const percent = (share) => `${(100 * share).toFixed(1)}%`;
@@ -91,24 +92,33 @@ function columns({ unit, starts, series, marks }) {
   return { x, y: axis({}, { formatter: (value) => amount(value, unit) }), series: [...bars, ...changes(marks)] };
 }
 
-/** A layout that keeps a series' labels inside the chart, and moves each up (-1) or down (1) until it covers no other. */
-function apart(direction, chart) {
+/**
+ * Return layouts that keep labels inside the chart, and move each up (-1) or down (1) until it covers no earlier one.
+ * A label that would rise among those of the budgets goes below its point instead.
+ */
+function layouts(chart) {
   const placed = [];
-  return ({ dataIndex, labelRect: { x, y, width } }) => {
-    const box = { x: Math.min(x, chart.getWidth() - width), y, width };
-    const covers = (other) =>
-      box.x < other.x + other.width + LABEL_GAP_PX && other.x < box.x + width + LABEL_GAP_PX && Math.abs(box.y - other.y) < LABEL_HEIGHT_PX;
-    placed.length = dataIndex;
-    while (placed.some(covers)) box.y += direction * 2;
-    placed.push(box);
-    return { dx: box.x - x, dy: box.y - y };
-  };
+  return (direction, firstIndex) =>
+    ({ dataIndex, rect: point, labelRect: { x, y, width } }) => {
+      const box = { x: Math.min(x, chart.getWidth() - width), y, width };
+      const covers = (other) =>
+        box.x < other.x + other.width + LABEL_GAP_PX && other.x < box.x + width + LABEL_GAP_PX && Math.abs(box.y - other.y) < LABEL_HEIGHT_PX;
+      placed.length = firstIndex + dataIndex;
+      while (placed.some(covers)) box.y += direction * 2;
+      if (box.y < BELOW_BUDGETS_PX) {
+        box.y = point.y + point.height + LABEL_GAP_PX;
+        while (placed.some(covers)) box.y += 2;
+      }
+      placed.push(box);
+      return { dx: box.x - x, dy: box.y - y };
+    };
 }
 
 /** Accuracy against energy: a line through the rungs, a dot for each device, and a vertical line for each budget. */
 function ladder({ rungs, devices, budgets }, chart) {
   const label = { show: true, formatter: "{b}", color: GREY, distance: 8 };
   const named = tooltip(({ name }) => name);
+  const apart = layouts(chart);
   const widest = 1.2 * Math.max(...[...rungs, ...devices].map(({ mj }) => mj));
   const steps = {
     name: "rungs",
@@ -117,7 +127,7 @@ function ladder({ rungs, devices, budgets }, chart) {
     symbolSize: 16,
     z: 8, // above the budgets' lines
     label: { ...label, fontWeight: "bold" },
-    labelLayout: apart(-1, chart),
+    labelLayout: apart(-1, 0),
     tooltip: tooltip(({ name, value }) => `${name}: ${percent(value[1])}, ${amount(value[0], "")}mJ`),
     data: rungs.map(({ name, mj, accuracy }) => ({ name, value: [mj, accuracy] })),
   };
@@ -126,8 +136,8 @@ function ladder({ rungs, devices, budgets }, chart) {
     type: "scatter",
     symbolSize: 8,
     z: 10,
-    label: { ...label, position: "bottom", distance: 10, width: 128, overflow: "truncate", formatter: ({ data }) => data.caption },
-    labelLayout: apart(1, chart),
+    label: { ...label, position: "bottom", distance: 10, width: 144, overflow: "truncate", formatter: ({ data }) => data.caption },
+    labelLayout: apart(1, rungs.length),
     tooltip: named,
     data: devices.map(({ name, mj, accuracy, caption }) => ({ name, caption, value: [mj, accuracy], label: { show: Boolean(caption) } })),
   };

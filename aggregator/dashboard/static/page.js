@@ -94,12 +94,28 @@
   /** After "Select all", the filter of that moment and the devices that were unticked since. Otherwise null. */
   let everyDevice = null;
 
-  function showSelection() {
+  let latestCount = null;
+
+  /** An unticked device that has left the list may still match the filter. Only the server knows that. */
+  async function countSelection(bar) {
+    if (!everyDevice) return all(".pick:checked").length;
+    const unticked = all(".pick:not(:checked)").length;
+    if (unticked === everyDevice.except.size) return bar.dataset.count - unticked;
+    const body = new URLSearchParams();
+    addSelection(body);
+    const answer = await fetch(bar.dataset.recount, { method: "POST", body });
+    return Number(await answer.text());
+  }
+
+  async function showSelection() {
     const bar = byId("selection");
     if (!bar || bar.dataset.matches !== everyDevice?.matches) everyDevice = null;
     if (!bar) return;
     if (everyDevice) for (const box of all(".pick")) box.checked = !everyDevice.except.has(box.value);
-    const count = everyDevice ? bar.dataset.count - everyDevice.except.size : all(".pick:checked").length;
+    const counting = countSelection(bar).catch(() => NaN);
+    latestCount = counting;
+    const count = await counting;
+    if (counting !== latestCount || Number.isNaN(count)) return; // the next drawing counts again
     const text = `${count.toLocaleString("en")} selected`;
     if (byId("selected").textContent !== text) byId("selected").textContent = text;
     bar.classList.toggle("active", count > 0);

@@ -5,10 +5,12 @@ are marked as withdrawn. The planner then replaces every rung that descends from
 The versions that it has taught until then are withheld (`aggregator.models.forgotten`).
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.models import backbone, classes, forgotten, scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -18,7 +20,7 @@ from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage import entries, stored_devices, stored_models, stored_rounds, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.entries import WITHDRAWALS, Withdrawal
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, Model, RoundCode
+from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, Model, Pause, RoundCode
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
 
 
@@ -32,6 +34,7 @@ class Forgotten:
         before: the newest version from before those rounds; None if there is none, or no such round.
         rungs: those that were trained with its updates, and return to the pretrained network.
         first_version: the oldest version that it may have taught; None if there is none.
+        waits_for_resume: whether the current version is withheld, and paused rounds make no successor.
     """
 
     pictures: int
@@ -39,6 +42,7 @@ class Forgotten:
     before: int | None
     rungs: tuple[str, ...] = ()
     first_version: int | None = None
+    waits_for_resume: bool = False
 
 
 def delete_sums(session: JobSession, context: JobContext, member: Device) -> int:
@@ -90,12 +94,44 @@ def forget(session: JobSession, context: JobContext, member: Device) -> Forgotte
     session.enter(context.name)
     trained = stored_tasks.rounds_that_merged(session, member.id, RoundCode.TRAIN, RoundCode.CALIBRATE, RoundCode.VOTE)
     before = stored_models.released_before(session, TOP_RUNG, trained[0]) if trained else None
-    return Forgotten(pictures, len(trained), before, tuple(dict.fromkeys(rungs)), first_versions.get(context.name))
+    first = first_versions.get(context.name)
+    waits = first is not None and waits_for_resume(session)
+    return Forgotten(pictures, len(trained), before, tuple(dict.fromkeys(rungs)), first, waits)
+
+
+def waits_for_resume(session: JobSession) -> bool:
+    """Whether a pause would delay the successor of a withheld version. A model from scratch needs none."""
+    return bool(session.get(Pause, ()) and versions.current(session).backbone)
+
+
+def rungs_tuned_by(session: JobSession, names: Collection[str]) -> list[str]:
+    """Name the job's released rungs that any of these devices has helped to fine-tune."""
+    tuned = (row for row in versions.released(session).values() if row.backbone and row.trained_in)
+    return [
+        row.rung
+        for row in tuned
+        if not stored_tasks.devices_merged_in(session, tuple(row.trained_in)).isdisjoint(names)
+    ]
+
+
+def first_taught(session: JobSession, names: Sequence[str]) -> int | None:
+    """Return the job's first version that any of these devices may have taught since it was last forgotten."""
+    forgotten_at = entries.DEVICE_FORGOTTEN_AT.by_owner(session)
+    by_time = defaultdict[float, list[str]](list)
+    for name in names:
+        by_time[forgotten_at.get(name, 0.0)].append(name)
+    rounds = [
+        stored_tasks.first_taught(session, same[begin : begin + devices.PORTION], after)
+        for after, same in by_time.items()
+        for begin in range(0, len(same), devices.PORTION)
+    ]
+    newest = forgotten.newest_version(session)
+    return min((number for number in rounds if number is not None and number <= newest), default=None)
 
 
 def _withhold_taught(session: JobSession, fleet: FleetContext, device: str) -> int | None:
     """Withhold the job's versions that a device has taught since it was last forgotten, and return the first."""
-    first = stored_tasks.first_taught(session, device, entries.DEVICE_FORGOTTEN_AT.get(session, device) or 0.0)
+    first = stored_tasks.first_taught(session, [device], entries.DEVICE_FORGOTTEN_AT.get(session, device) or 0.0)
     if first is None or first > forgotten.newest_version(session):
         return None
     _withhold_from(session, fleet, first)

@@ -2,20 +2,26 @@
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 
 import httpx
 import pytest
+import urllib3
 from support.fleets.api_contexts import api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.web_page import administrator, drawn
 
 from bitfleet.aggregator.api import users
 from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.api.views.devices import DeviceDetail, model_line
 from bitfleet.aggregator.api.views.explanation import rung_table
 from bitfleet.aggregator.members import joining
+from bitfleet.edge.connection.join import Pending, TokenRefused, join
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import Status, Telemetry
+from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.spending import BudgetUse, Spending
 
 pytestmark = pytest.mark.scenario
@@ -42,6 +48,64 @@ def told(http: httpx.Client, *arguments: str) -> str:
 
 
 # --- changes ---
+
+
+def test_a_change_of_unit_compares_days_without_idle_power(http: httpx.Client, ladder: Ladder) -> None:
+    ladder.budget("b", 60)
+    told(http, "budget", "a", "3000Wh/7d")
+    ladder.rest()
+    assert "Whole day without idle power: 100 → 40 J/day" in told(http, "budget", "a", "60")
+    assert "Whole day: 40 → 100 J/day" in told(http, "budget", "a", "200")
+
+
+@pytest.mark.parametrize(
+    ("action", "setting"),
+    [
+        ("set_budget", ("budget", "a", "500")),
+        ("set_training_budget", ("training-budget", "a", "50")),
+        ("set_rung", ("rung", "a", "W4A4")),
+        ("set_group", ("group", "a", "lab")),
+    ],
+)
+def test_an_untouched_form_keeps_values_that_differ(http: httpx.Client, ladder: Ladder, action: str, setting) -> None:
+    told(http, *setting)
+    before = detail(http)
+    form = administrator(ladder.fleet).open(action, "a", "b")
+    assert (form.preview(), form.submit().text) == ("Nothing changes.", "Nothing was changed.")
+    assert detail(http) == before
+
+
+def test_forgetting_names_its_losses_and_a_pause_beforehand(http: httpx.Client, ladder: Ladder) -> None:
+    ladder.rest()
+    user = administrator(ladder.fleet)
+    assert "paused" not in user.open("revoke", "a").preview(learned="gone")
+    told(http, "pause")
+    told(http, "revoke", "a")
+    form = user.open("forget", "a")
+    preview = form.preview()
+    assert "a was already removed" in preview
+    assert "The fleet loses" not in preview
+    for text in (preview, form.submit().text):
+        assert "The versions that it taught, from 1 on, cannot be exported or restored." in text
+        assert "Rounds are paused: until you resume them" in text
+    models = user.read("/models")
+    assert "rounds are paused: resume them" in models.text
+    assert "resume" in models.actions
+
+
+def test_a_rejected_device_and_its_operator_learn_the_way_onward(http: httpx.Client, ladder: Ladder) -> None:
+    ladder.fleet.shared.approve = "manual"
+    token = joining.create_token(ladder.fleet.shared, uses=1, ttl_s=60.0)
+    with urllib3.PoolManager() as pool:
+        apply = partial(join, pool, str(http.base_url), device="c", key=SigningKey(bytes(32)), token=token)
+        with pytest.raises(Pending):
+            apply()
+        assert "can apply again with another token" in administrator(ladder.fleet).open("reject", "c").html.text
+        assert "can apply again with another token" in told(http, "reject", "c")
+        with pytest.raises(TokenRefused, match=r"have it approved .* and start it again, or apply with another token"):
+            apply()
+        assert "start that again" in told(http, "approve", "c")
+        assert apply().device == "c"
 
 
 @pytest.mark.parametrize(
@@ -154,6 +218,40 @@ def test_an_offline_device_stays_on_the_rung_that_it_runs(http: httpx.Client, la
     assert model_line(device).endswith("moving to W4A4@8")
     place = http.get("/api/v1/ladder").json()["devices"][0]
     assert (place["device"], place["precision"], place["moving_to"]) == ("a", "W8A8", "W4A4")
+
+
+def test_a_device_that_switches_has_the_rung_of_the_version_that_it_reports(http: httpx.Client, ladder: Ladder) -> None:
+    ladder.rest()
+    old = ladder.models["a"][-1].version
+    report = replace(Telemetry("idle", "", 0.0, 0, 0, 0, 0.0), model_version=old)
+    ladder.fleet.devices["a"].send(TOPICS.device("a", "tele"), report)
+    ladder.budget("a", 60)
+    ladder.rest()
+    assert model_line(detail(http)).endswith(f"W8A8@8, version {old}, moving to W4A4@8")
+    assert f"{old} (newest is {ladder.released('W4A4').version})" in told(http, "device", "list")
+
+
+def test_a_removed_device_runs_nothing_and_leaves_its_group(http: httpx.Client, ladder: Ladder) -> None:
+    ladder.rest()
+    told(http, "group", "a", "yard")
+    told(http, "revoke", "a")
+    for text in (told(http, "explain", "a"), drawn(ladder.fleet, "/devices/a").text):
+        assert "was removed from the fleet" in text
+        assert "runs" not in text
+    assert "yard" not in drawn(ladder.fleet, "/devices").text
+
+
+def test_lists_and_charts_use_display_names(http: httpx.Client, ladder: Ladder) -> None:
+    ladder.join("c", energy_mj={"W8A8": 70.0, "W4A4": 40.0, "W1A4": 20.0})
+    ladder.budget("a", 60)
+    ladder.rest()
+    told(http, "rename", "a", "Küche")
+    user = administrator(ladder.fleet)
+    for path in ("/agents", "/rounds/1", "/energy?device=a"):
+        assert "Küche" in user.read(path).text, path
+    chart = user.read("/models").chart("ladder")
+    assert [dot["caption"] for dot in chart["devices"]] == ["Küche", "c", "b"]
+    assert chart["budgets"][0]["name"] == "budget of Küche"
 
 
 def test_used_names_the_time_that_it_is_from(http: httpx.Client, ladder: Ladder) -> None:

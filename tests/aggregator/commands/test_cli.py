@@ -327,6 +327,7 @@ def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
         "before": 0,
         "rungs": [],
         "first_version": None,
+        "waits_for_resume": False,
     }
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import troubles
 from made_up_fleet import made_up_fleet
-from support.fleets.api_contexts import api_context_of
+from support.fleets.api_contexts import TOKEN, api_context_of
 from support.fleets.fleet import Fleet, Opener, collecting
 from support.fleets.web_page import PageUser, Refused, administrator, page_app
 from support.inputs.bundles import small_bundle
@@ -42,7 +42,7 @@ def test_every_action_needs_the_role_of_its_route_and_is_logged(open_fleet: Open
     with fleet.context.store.transaction() as session:
         session.add(Applicant(device="pi-2", public_key=bytes(32), asked_at=1.0))
     app = page_app(api_context_of(fleet))
-    needed = roles.LEAST["create_token" if name == "add_card" else name]
+    needed = roles.LEAST[{"add_card": "create_token", "free_rung": "set_rung"}.get(name, name)]
     for role in roles.GIVEN:
         user = PageUser(app, users.add_user(fleet.shared, f"a-{role}", role))
         if Actor("", role).may(needed):
@@ -145,6 +145,23 @@ def test_saving_a_form_unchanged_keeps_the_budget(fleet: Fleet, budget: float | 
     before = fleet.device("a").override
     administrator(fleet).open("set_budget", "a").submit()
     assert fleet.device("a").override == before
+
+
+def test_only_a_running_round_is_said_to_finish(open_fleet: Opener) -> None:
+    fleet, _ = collecting(open_fleet, "a", rounds=3)
+    user = administrator(fleet)
+    assert "will finish" in user.open("pause").html.text
+    fleet_commands.abort_round(fleet.context)
+    form = user.open("pause")
+    assert "will finish" not in form.html.text + form.submit().text
+
+
+@pytest.mark.parametrize(("loopback_only", "advice"), [(True, "with --lan"), (False, "machine's network address")])
+def test_a_token_on_loopback_says_how_other_devices_get_in(fleet: Fleet, loopback_only: bool, advice: str) -> None:
+    user = PageUser(page_app(api_context_of(fleet, loopback_only=loopback_only)), token="")
+    user.http.base_url = "http://127.0.0.1:8700"
+    user.http.post("/login", data={"token": TOKEN})
+    assert advice in user.open("create_token").submit().text
 
 
 @pytest.mark.parametrize(

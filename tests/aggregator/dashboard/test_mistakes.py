@@ -79,9 +79,12 @@ def test_a_form_for_several_devices_shows_their_values_and_what_they_lose(house:
     select(window, "porch")
     window.ask("Budget")
     window.sees(f"They differ now: {BATTERY} (attic, cellar), none (porch)")
+    window.sees("Nothing changes.")
+    entered(window).fill("")
     window.sees(f"attic, cellar lose their budget of {BATTERY}")
     window.press("Cancel")
     window.ask("Group")
+    entered(window).fill("")
     window.sees("attic loses its group roof")
     window.confirm()
     expect(window.notice).to_contain_text("attic loses its group roof")
@@ -245,7 +248,8 @@ def test_a_removed_device_can_be_forgotten_later(ladder: Ladder, show) -> None:
     expect(window.page.locator("#now .badge")).to_have_text("removed")
     assert not server.get("/devices/a")["forgotten"]
     window.ask("Forget")
-    window.sees("The fleet loses 1 device with 100 pictures")
+    window.sees("A pretrained model forgets 100 pictures")
+    window.sees("It helped to fine-tune W8A8@8")
     window.confirm()
     expect(window.page.locator("#now .badge")).to_have_text("forgotten")
     expect(window.button("Forget")).to_have_count(0)
@@ -313,6 +317,11 @@ def test_a_fixed_rung_over_the_budget_gets_one_advice(ladder: Ladder, show) -> N
     window.follow("a")
     window.sees(remedy.replace("`", ""))
     expect(window.page.get_by_text("MobileNet")).to_have_count(0)
+    window.follow("Overview")
+    window.ask("Let the fleet choose for a")
+    window.confirm()
+    expect(window.notice).to_contain_text("a has the rung that the fleet chooses")
+    assert server.get("/devices/a")["fixed_rung"] == ""
 
 
 # --- figures and states ---
@@ -388,6 +397,19 @@ def test_a_filter_deselects_the_devices_that_it_hides(house: Fleet, show) -> Non
     window.confirm()
     expect(window.dialog).to_be_hidden()
     assert [each["group"] for each in server.get("/devices")] == ["roof", "", ""]
+
+
+def test_an_unticked_device_is_subtracted_only_while_the_filter_matches_it(house: Fleet, show) -> None:
+    server, window = show(house, "/devices?show=2")
+    window.press("Select all 3")
+    window.page.get_by_label("Select attic").uncheck()
+    window.page.evaluate("history.pushState(null, '', '?show=2&sort=-name'), dispatchEvent(new Event('popstate'))")
+    expect(window.page.locator("#device-attic")).to_have_count(0)
+    window.page.get_by_label("Select cellar").uncheck()
+    window.sees("1 selected")
+    server.api.post("/devices/cellar/revoke").raise_for_status()
+    window.sees("Select all 2")
+    window.sees("1 selected")
 
 
 def test_ten_thousand_devices_are_listed_in_parts_and_selected_at_once(fleet: Fleet, show) -> None:

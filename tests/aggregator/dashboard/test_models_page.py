@@ -94,8 +94,9 @@ def test_the_models_page_has_a_row_for_each_rung_and_resets_their_training(open_
     expect(window.notice).to_contain_text("Devices get the pretrained network as soon as they have sent sums")
 
 
-def test_the_labels_of_the_ladder_keep_apart(open_fleet: Opener, show) -> None:
-    ladder = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (89,), "W1A4": (10,)}, "", training_share=0.0)
+@pytest.mark.parametrize("percent", [90, 99])
+def test_the_labels_of_the_ladder_keep_apart(open_fleet: Opener, show, percent: int) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (percent,), "W4A4": (percent - 1,), "W1A4": (10,)}, "", training_share=0.0)
     for name, top_mj in (("porch", 100.0), ("attic", 103.0), ("cellar", 100.0)):
         ladder.join(name, energy_mj={"W8A8": top_mj, "W4A4": 94.0, "W1A4": 93.0})
     ladder.budget("cellar", 97)
@@ -105,7 +106,7 @@ def test_the_labels_of_the_ladder_keep_apart(open_fleet: Opener, show) -> None:
     for size in (DESKTOP, PHONE):
         window.page.set_viewport_size(size)
         window.page.reload()
-        expect(labels).to_have_count(6)  # three rungs, their two groups of devices, and a budget
+        expect(labels).to_have_count(7)  # three rungs, three devices, and a budget
         boxes = labels.evaluate_all("all => all.map(each => each.getBoundingClientRect())")
         for one, other in combinations(boxes, 2):
             across = min(one["right"], other["right"]) - max(one["left"], other["left"])

@@ -81,9 +81,10 @@ def test_each_reason_is_shown_and_then_removed(tmp_path: Path, run: Path) -> Non
     with serving(door((503, PROBLEM), (202, {}), JOINED)) as url:
         device = Joining(tmp_path, run, url)
         device.start()
+    key = device_key(tmp_path).public.raw.hex()[:16]
     assert device.told == [
         f"pi-1 waits for {url}: returned 503 (the reason)\n",
-        "pi-1 waits for approval: bitfleet device approve pi-1, on the aggregator\n",
+        f"pi-1 waits for approval: bitfleet device approve pi-1, on the aggregator; its public key begins with {key}\n",
     ]
     assert list(run.iterdir()) == []
 

@@ -108,12 +108,15 @@ def test_no_way_out_is_open_while_a_backup_delays_their_deletion(fleet: Fleet) -
 
 def test_until_the_next_version_only_devices_get_the_current_one(fleet: Fleet, tmp_path: Path) -> None:
     fleet_commands.pause(fleet.context)
-    forget(fleet, "b")
+    assert "Rounds are paused: until you resume them" in forget(fleet, "b")
     fleet.run()
     current = {onnx_of(fleet, 3)}
     assert (served(fleet, current), served(fleet, current, "/onnx")) == (current, set())
     assert not served(fleet, {fleet.rows(Model)[3].digest})
     assert not stored(fleet, files_of(fleet, 2))
+    with pytest.raises(export_set.ExportSetError, match="rounds are paused: resume them"):
+        export(fleet)
+    fleet_commands.resume(fleet.context)
     with pytest.raises(export_set.ExportSetError, match="wait until the running fleet has made the next version"):
         export(fleet)
     with client_of(api_context_of(fleet)) as http:
@@ -251,5 +254,6 @@ def test_a_terminal_asks_first(fleet: Fleet, words: str, typed: bytes, is_done: 
     os.close(keyboard)
     os.close(terminal)
     assert ("This cannot be undone" in done.stderr) == bool(typed)
+    assert ("from 2 on, cannot be exported" in done.stderr) == bool(typed and "forget" in words)
     assert (done.returncode == 0) == is_done
     assert any(row.action in {"forget", "reset_model"} for row in fleet.rows(Audit)) == is_done
