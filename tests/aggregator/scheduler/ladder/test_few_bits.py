@@ -194,7 +194,7 @@ def test_a_rung_of_an_earlier_release_stays_until_it_is_reset(
     assert (old != rounded) == is_trained
 
     with client_of(api_context_of(ladder.fleet)) as http:
-        assert "W1A4@8: devices get" in run_command(http, "reset", "--rung", "w1a4")
+        assert "W1A4@8: the fine-tuning is discarded" in run_command(http, "reset", "--rung", "w1a4")
         ladder.rest()
         assert ladder.released("W1A4").backbone not in {rounded, old}
         assert "no fine-tuned layers of its own" in run_command(http, "reset", "--rung", "W1A4")
