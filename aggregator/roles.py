@@ -43,6 +43,8 @@ LEAST: Final[Mapping[str, Role]] = {
     "problems": Role.VIEWER,
     "devices": Role.VIEWER,
     "device": Role.VIEWER,
+    "installations": Role.VIEWER,
+    "installations_of_device": Role.VIEWER,
     "rounds": Role.VIEWER,
     "one_round": Role.VIEWER,
     "trainings": Role.VIEWER,

@@ -20,7 +20,7 @@ from bitfleet.aggregator import ports
 from bitfleet.aggregator.api import problems
 from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.routes import devices, files, fleet, leaves, members, models, open_to_all
+from bitfleet.aggregator.api.routes import devices, files, fleet, installations, leaves, members, models, open_to_all
 from bitfleet.aggregator.api.routes.members import AGENTS
 from bitfleet.aggregator.roles import ANONYMOUS
 from bitfleet.aggregator.transport.certificates import SERVER, Keyring
@@ -45,6 +45,7 @@ ROUTERS: Final = (
     devices.reading,
     devices.writing,
     devices.in_bulk,
+    installations.reading,
     models.downloads,
     models.reading,
     models.writing,

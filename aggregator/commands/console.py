@@ -5,6 +5,8 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 from unicodedata import normalize
@@ -84,6 +86,16 @@ def fleet_rung_namer(server: Client, job: str) -> RungNamer:
 def device_path(server: Client, device: str) -> str:
     """The path of a device in the HTTP API."""
     return f"/devices/{quote(id_of(server, device), '')}"
+
+
+def parse_time(text: str) -> float:
+    """Read an option's Unix time, or a date and time in ISO 8601. One without an offset is local."""
+    with suppress(ValueError, OverflowError):
+        is_unix = re.fullmatch(r"\d{9,11}(\.\d*)?", text)  # ISO's dates without hyphens have eight digits
+        second = float(text) if is_unix else datetime.fromisoformat(text).timestamp()
+        if second >= 0:
+            return second
+    raise typer.BadParameter(f"{text!r}: expected a time such as '2026-11-03 14:30', or seconds since 1970")
 
 
 def confirm_irreversible(question: str, *, yes: bool) -> None:

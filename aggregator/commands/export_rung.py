@@ -34,7 +34,9 @@ PATIENCE: Final = 5
 """Polls in a row that must find a rung blocked. Between two rounds, it may seem so for a moment."""
 
 
-def from_server(server: Client, job: str, order: Order, target: str | None, *, waits: bool) -> tuple[ExportPlan, bytes]:
+def from_server(
+    server: Client, job: str, order: Order, version: int | None, target: str | None, *, waits: bool
+) -> tuple[ExportPlan, bytes]:
     """Request the rung if need be, and follow the work. Raises ExportError if it is blocked, unless this `waits`."""
     plans = TypeAdapter(ExportPlan)
     progress = ProgressLog(partial(say, stderr=True), time.monotonic)
@@ -42,7 +44,9 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
     said = ""
     after = None
     while True:
-        plan = plans.validate_python(server.get(query("/export", job=job, after=after, **asdict(order))))
+        plan = plans.validate_python(
+            server.get(query("/export", job=job, after=after, version=version, **asdict(order)))
+        )
         after = plan.round if after is None else after
         rung = quote(plan.rung, safe="")
         name = plan.name

@@ -101,8 +101,8 @@ def _by_class(evaluation: EvaluationView) -> RenderableType:
 
 
 def download_newest(client: Client, model: ModelView, folder: Path) -> None:
-    """Save a version's ONNX files and, unless it is a lower rung, its weights for `bitfleet model build`."""
-    from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+    """Save a version's ONNX files, and its weights for `bitfleet model build` and `check`."""
+    from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload, with_profiles
     from bitfleet.protocol.model.precision import Precision
     from bitfleet.protocol.model.rungs import parse_rung
     from bitfleet.protocol.operators.mending import mended
@@ -112,12 +112,14 @@ def download_newest(client: Client, model: ModelView, folder: Path) -> None:
     make_output_folder(folder)
     for name, digest in files.items():
         _write(folder / name, mended(client.blob(digest)))
-    if model.rung:
-        return
     weights = GlobalModel.from_bytes(client.blob(model.digest))
-    trained = [Precision.parse(name) for name in sorted(weights.profiles)]
+    names = sorted(weights.profiles)
+    if model.steps_digest:
+        weights = with_profiles(weights, GlobalModel.from_bytes(client.blob(model.steps_digest)))
+    trained = [Precision.parse(name) for name in dict.fromkeys([*names, *weights.profiles])]
     if trained:
-        _write(folder / f"weights-{model.version}.bf", base_payload(weights, trained, "fp32", seed=0))
+        stem = f"model-{model.version}-{parse_rung(model.rung)}" if model.rung else f"weights-{model.version}"
+        _write(folder / f"{stem}.bf", base_payload(weights, trained, "fp32", seed=0))
 
 
 def _write(path: Path, data: bytes) -> None:

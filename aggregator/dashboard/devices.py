@@ -2,9 +2,11 @@
 
 import re
 from collections.abc import Collection, Mapping
+from datetime import datetime
 from functools import partial
 from typing import Final
 
+from bitfleet.aggregator.api.queries import Window
 from bitfleet.aggregator.api.queries.devices import (
     DeviceFilter,
     device_count,
@@ -14,6 +16,7 @@ from bitfleet.aggregator.api.queries.devices import (
     group_names,
 )
 from bitfleet.aggregator.api.queries.fleet import leaf_views, problems_view
+from bitfleet.aggregator.api.queries.installations import installations_of
 from bitfleet.aggregator.api.queries.ladder import ladder_view
 from bitfleet.aggregator.api.queries.members import applicant_views, token_views
 from bitfleet.aggregator.api.queries.page import chosen_precisions, device_account, model_file, pace_of, sorted_devices
@@ -21,6 +24,7 @@ from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView, devi
 from bitfleet.aggregator.api.views.energy import DayView, day_table
 from bitfleet.aggregator.api.views.explanation import alternative_table, decision, rung_table
 from bitfleet.aggregator.api.views.fleet import leaf_table
+from bitfleet.aggregator.api.views.installations import installation_table
 from bitfleet.aggregator.api.views.members import applicant_table, token_table
 from bitfleet.aggregator.api.views.models import rung_heading
 from bitfleet.aggregator.dashboard.models import ladder_chart
@@ -105,6 +109,7 @@ def _unusual_exclusion(device: DeviceView) -> str:
 _CAMERA_PAGE: Final = re.compile(r"https?://[\w.:\[\]-]+/", re.ASCII)
 """A device could otherwise make the link run a script."""
 _RECEIPTS: Final = 10
+_INSTALLATIONS: Final = 5
 
 
 def read_device(visit: Visit, session: JobSession) -> Variables:
@@ -136,6 +141,22 @@ def read_device(visit: Visit, session: JobSession) -> Variables:
         "ladder": ladder,
         "ladder_chart": ladder_chart(ladder),
         "receipts": device.receipts[:_RECEIPTS],
+        **_installations(visit, session, name),
+    }
+
+
+def _installations(visit: Visit, session: JobSession, name: str) -> Variables:
+    """Read the newest entries of a device's record, or the one for the time in the URL."""
+    typed = visit.query.get("at", "")
+    try:
+        at = datetime.fromisoformat(typed).replace(tzinfo=visit.zone).timestamp() if typed else None
+    except ValueError:
+        raise CommandRefused(Fault.NOT_FOUND, f"{typed!r} is not a time such as 2026-11-03T14:30.") from None
+    page = installations_of(session, visit.api.fleet, name, Window(visit.shown(_INSTALLATIONS)), at)
+    return {
+        "installations": installation_table(page.rows),
+        "has_earlier": bool(page.next),
+        "step": _INSTALLATIONS,
     }
 
 

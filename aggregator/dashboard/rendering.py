@@ -19,7 +19,18 @@ from bitfleet.aggregator.api.auth import sent_by_root
 from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.time_zones import zone_of
-from bitfleet.aggregator.api.views import State, Table, Time, audit, devices, energy, models, rounds, some_of
+from bitfleet.aggregator.api.views import (
+    State,
+    Table,
+    Time,
+    audit,
+    devices,
+    energy,
+    installations,
+    models,
+    rounds,
+    some_of,
+)
 from bitfleet.aggregator.dashboard.proxies import home_assistant_of
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.roles import ANONYMOUS, Actor, Role, least
@@ -290,6 +301,7 @@ TEMPLATES.filters |= {
     "round_kind": rounds.round_kind,
     "round_state": rounds.state_of,
     "rung_namer": models.rung_namer,
+    "short_digest": installations.short_digest,
     "training_budget_text": devices.training_budget_text,
     "used_rate": energy.used_rate,
 }

@@ -26,7 +26,7 @@ from bitfleet.aggregator.storage.tables import Export, Model, QuantizedBackbone
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import NORM_EPSILON, Architecture, Layer, Norm, Role, Tensors, TensorSpec
 from bitfleet.protocol.model.feature_layers import roots_of
-from bitfleet.protocol.model.initial import derive_profile
+from bitfleet.protocol.model.last_layer import last_layer_steps, last_layer_tensors, read_last_layer
 from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
 from bitfleet.protocol.model.method import is_trained as is_trained_tensor
 from bitfleet.protocol.model.precision import FP32, Float32, Precision, is_mid_rise, step_of
@@ -34,8 +34,6 @@ from bitfleet.protocol.model.rungs import parse_rung, precision_of
 from bitfleet.protocol.model.weight_patch import ONE, dither
 from bitfleet.protocol.model.weights import coded_weight
 
-UNUSED_BIAS: Final = -100.0
-"""The bias of outputs that have no class. It is far below any score but still fits in 32 bits."""
 LEAST_OUTPUTS: Final = 2
 
 _UNTRAINED: Final = select(Model).where(Model.released, Model.rung == TOP_RUNG, Model.held_out == "")
@@ -143,8 +141,7 @@ def features_step(integers: GlobalModel, precision: Precision) -> float:
 
 def classifier_of(model: GlobalModel) -> npt.NDArray[np.float32]:
     """Return a model's last layer, float32[O, I + 1], with the bias in the last column."""
-    owner = model.network.layers[-1].name
-    return np.column_stack([model.shared[f"{owner}.{Role.WEIGHT}"], model.shared[f"{owner}.{Role.BIAS}"]])
+    return read_last_layer(model.network, model.shared)
 
 
 def with_classifier(
@@ -152,21 +149,11 @@ def with_classifier(
 ) -> GlobalModel:
     """Give a model a new last layer with this many outputs, in which only `labels_K` are ever predicted."""
     network = networks.variant(model.network, classes=outputs)
-    is_kept_K = labels_K < outputs
-    owner = network.layers[-1].name
-    labels_K = labels_K[is_kept_K]
-    layer_KJ = layer_KJ[is_kept_K]
-    weight_OI = np.zeros((outputs, layer_KJ.shape[1] - 1), np.float32)
-    bias_O = np.full(outputs, UNUSED_BIAS, np.float32)
-    weight_OI[labels_K], bias_O[labels_K] = layer_KJ[:, :-1], layer_KJ[:, -1]
-    shared = model.shared | {f"{owner}.{Role.WEIGHT}": weight_OI, f"{owner}.{Role.BIAS}": bias_O}
-    profiles = {}
-    for name, profile in model.profiles.items():
-        steps = derive_profile(network, Precision.parse(name), shared, layer=owner)
-        # Unused outputs have zero weights, but need a step that fits their bias.
-        profiles[name] = profile | {
-            key: np.where(weight_OI.any(axis=1), each, each.max()) for key, each in steps.items()
-        }
+    shared = model.shared | last_layer_tensors(network, labels_K, layer_KJ)
+    profiles = {
+        name: profile | last_layer_steps(network, Precision.parse(name), shared)
+        for name, profile in model.profiles.items()
+    }
     return GlobalModel(network.spec, shared, profiles)
 
 

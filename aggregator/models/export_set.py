@@ -4,9 +4,8 @@ The store and its blobs are only read, so this works while the aggregator is run
 """
 
 import difflib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from fnmatch import fnmatchcase
 from hashlib import sha256
 
@@ -17,19 +16,16 @@ from bitfleet.aggregator.context import HoldOut, noise
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models import backbone, classes, evaluation, exports, forgotten, test_pictures, versions
-from bitfleet.aggregator.storage import stored_sums
+from bitfleet.aggregator.models import backbone, classes, evaluation, exports, forgotten, pins, test_pictures, versions
+from bitfleet.aggregator.storage import stored_installations
 from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
 from bitfleet.aggregator.storage.store import JobSession, StoreReader
-from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export, Model, Round
+from bitfleet.aggregator.storage.tables import Device, Export, Installation, Model, Round
 from bitfleet.common.progress import Progress, ignore
-from bitfleet.common.spelling import spell
 from bitfleet.export.batch import Cache, export_all
 from bitfleet.export.errors import ExportError
 from bitfleet.export.writer import parse, read_metadata
-from bitfleet.protocol.classifier import confidence, feature_sums, held_out, site
-from bitfleet.protocol.classifier.metadata import facts_in
-from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.classifier import confidence
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.operators.mending import mended
 
@@ -66,10 +62,12 @@ class ExportSet:
     Attributes:
         version: the model's version, which equals its round number. With several rungs, the newest of theirs.
         precisions: by device; empty if not decided yet.
-        files: by precision.
-        failed: why there is no file, by precision.
-        metadata: what model cards need besides a file's own metadata, by precision.
-        own: by device, the files that have its own classifier, and so replace that of its precision.
+        files: by `common_stem`.
+        failed: why there is no file, likewise.
+        metadata: what model cards need besides a file's own metadata, likewise.
+        own: by device, the files that have its own classifier, and so replace the common one.
+        versions: by device, if it has a precision.
+        numbered: the devices whose files are named with their version, because a pin or a time has chosen it.
     """
 
     version: int
@@ -79,15 +77,21 @@ class ExportSet:
     failed: Mapping[str, str]
     metadata: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     own: Mapping[str, File] = field(default_factory=dict)
+    versions: Mapping[str, int] = field(default_factory=dict)
+    numbered: Collection[str] = frozenset()
+
+    def common_stem(self, device: str) -> str:
+        precision = self.precisions[device]
+        return f"{precision}-v{self.versions[device]}" if device in self.numbered else precision
 
     def stem_of(self, device: str) -> str:
-        precision = self.precisions[device]
-        return f"{precision}-{device}" if device in self.own else precision
+        common = self.common_stem(device)
+        return f"{common}-{device}" if device in self.own else common
 
     @property
     def by_stem(self) -> dict[str, File]:
         """The files that the devices get, by their names without the suffix."""
-        found = {device: self.own.get(device) or self.files.get(name) for device, name in self.precisions.items()}
+        found = {device: self.own.get(device) or self.files.get(self.common_stem(device)) for device in self.precisions}
         return {self.stem_of(device): file for device, file in found.items() if file}
 
 
@@ -168,6 +172,7 @@ def collect_files(
     selection: Selection,
     *,
     number: int | None = None,
+    at: float | None = None,
     hold_out: HoldOut | None = None,
     fleet: str | None = None,
     cache: Cache | None = None,
@@ -180,6 +185,7 @@ def collect_files(
         blobs: its files.
         selection: which devices.
         number: the round that produced the model; None for the model last offered to devices.
+        at: if given, each device gets the file that it ran at this time.
         hold_out: pictures to check new exports on; None uses noise.
         fleet: its name, needed if no export has it.
         cache: earlier exports.
@@ -192,17 +198,86 @@ def collect_files(
     with store.reading() as session:
         precisions = choose(session, selection)
         model = model_of(session, number)
+        exact = dict[str, Export]()
+        if at is not None:
+            exact = _recorded_files(session, blobs, selection, precisions, at)
+            precisions = dict.fromkeys(precisions, "")
+        elif number is None:
+            exact = _pinned_files(session, precisions)
+        else:
+            precisions = _as_in_version(session, model, precisions)
+        precisions |= {device: file.precision for device, file in exact.items()}
         rungs = versions.released(session) if model.backbone and number is None else {}
+        of_devices = {device: rungs.get(name, model).version for device, name in precisions.items() if name}
+        of_devices |= {device: file.version for device, file in exact.items()}
+        found = ExportSet(model.version, model.digest, precisions, {}, {}, versions=of_devices, numbered=set(exact))
+        wanted = {found.common_stem(device): (version, precisions[device]) for device, version in of_devices.items()}
+        rows = {version: session.get_one(Model, version) for version, _ in wanted.values()}
+        metadata = {
+            stem: evaluation.card_facts(session, rows[version], name) for stem, (version, name) in wanted.items()
+        }
         fleet = fleet or _name(session, blobs)
-        rows = {name: rungs.get(name, model) for name in precisions.values() if name}
-        metadata = {name: evaluation.card_facts(session, row, name) for name, row in rows.items()}
-    found = ExportSet(model.version, model.digest, precisions, {}, {}, metadata)
-    for row in dict.fromkeys(rows.values()) or [model]:
-        wanted = sorted(name for name in rows if rows[name] is row)
-        files, failed = _of_version(store, blobs, row, wanted, hold_out, fleet, cache, progress)
-        found = replace(found, files={**found.files, **files}, failed={**found.failed, **failed})
-    newest = max(rows.values(), key=lambda row: row.version, default=model)
-    return replace(found, version=newest.version, model_digest=newest.digest)
+    files = dict[str, File]()
+    failed = dict[str, str]()
+    for row in rows.values() or [model]:
+        names = {stem: name for stem, (version, name) in wanted.items() if version == row.version}
+        made, missing = _of_version(store, blobs, row, sorted(set(names.values())), hold_out, fleet, cache, progress)
+        files |= {stem: made[name] for stem, name in names.items() if name in made}
+        failed |= {stem: missing[name] for stem, name in names.items() if name in missing}
+    newest = rows[max(rows)] if rows else model
+    return replace(
+        found, version=newest.version, model_digest=newest.digest, files=files, failed=failed, metadata=metadata
+    )
+
+
+def _as_in_version(session: JobSession, model: Model, precisions: Mapping[str, str]) -> dict[str, str]:
+    """Give each device its present precision if the version has that, and otherwise the version's own."""
+    stored = [file.precision for file in exports.of_version(session, model.version)]
+    possible = {*stored, *model.precisions, *[str(FP32)] * bool(model.backbone and model.is_top)}
+    own = model.rung if model.backbone else next(iter(stored or model.precisions), "")
+    return {device: name if name in possible else own or name for device, name in precisions.items()}
+
+
+def _pinned_files(session: JobSession, names: Collection[str]) -> dict[str, Export]:
+    pinned = (device for device in devices.members(session, Device.pinned_digest != "") if device.id in names)
+    return {device.id: file for device in pinned if (file := pins.pinned_export(session, device))}
+
+
+def _recorded_files(
+    session: JobSession, blobs: BlobReader, selection: Selection, names: Collection[str], at: float
+) -> dict[str, Export]:
+    """Return the common file that each device ran at a time. Those that were not named may have had none."""
+    entries = stored_installations.in_force(session, names, at)
+    files = dict[str, Export]()
+    for name in names:
+        entry = entries.get(name)
+        if entry is not None and entry.common_sha256:
+            files[name] = _stored_file(session, blobs, entry)
+        elif name in selection.names:
+            raise ExportSetError(f"the record has no model of device {name!r} at that time")
+    if not files:
+        raise ExportSetError("the record has no model of these devices at that time")
+    return files
+
+
+def _stored_file(session: JobSession, blobs: BlobReader, entry: Installation) -> Export:
+    """A file that is built again might differ, so only a stored one will do."""
+    ran = f"device {entry.device!r} ran " + ("a version" if entry.version is None else f"version {entry.version}")
+    if entry.job != session.job:
+        raise ExportSetError(f"{ran} of job {entry.job} at that time")
+    file: Export | None = session.get(Export, (entry.version, entry.rung))
+    if file is not None and forgotten.is_withheld(session, session.get_one(Model, file.version)):
+        raise ExportSetError(f"{ran}, which has learned from a device that was forgotten")
+    if file is None or file.digest != entry.common_sha256 or file.digest not in blobs:
+        raise ExportSetError(f"{ran}, whose file is no longer kept: see keep_rounds and keep_mb, or a backup")
+    return file
+
+
+def why_not_exportable(session: JobSession, model: Model) -> str:
+    """Say what forbids the export of a released version, apart from missing files. Empty if nothing does."""
+    if model.backbone and not model.held_out:
+        return f"version {model.version} knows no classes yet: expected a version learned from the devices' pictures"
+    return forgotten.why_withheld(session, model) if forgotten.is_withheld(session, model) else ""
 
 
 def file_of(
@@ -231,13 +306,9 @@ def _of_version(
     version = model.version
     digest = model.digest
     trained = model.precisions
-    if model.backbone and not model.held_out:
-        raise ExportSetError(
-            f"version {version} knows no classes yet: expected a version learned from the devices' pictures"
-        )
     with store.reading() as session:
-        if forgotten.is_withheld(session, model):
-            raise ExportSetError(forgotten.why_withheld(session, model))
+        if why_not := why_not_exportable(session, model):
+            raise ExportSetError(why_not)
         kept = _kept(session, blobs, version, wanted)
         quantized = backbone.quantized(session, model.backbone) if model.backbone else {}
         is_trained = bool(model.backbone) and backbone.is_trained(session, model)
@@ -303,81 +374,3 @@ def _name(session: JobSession, blobs: BlobReader) -> str | None:
         except (BlobError, ExportError):
             continue
     return None
-
-
-# --- a device's own file, computed on demand from the sums that it has sent (BF-281); nothing is stored ---
-
-
-class Obstacle(Enum):
-    """Why the aggregator cannot compute a device's classifier."""
-
-    GUESSES = "it has also learned from unlabelled pictures, which stay on the device"
-    NO_SUMS = "the aggregator has no sums of this device alone, as with secure aggregation"
-    OTHER_PRECISION = "its sums are of another precision"
-    CHANGED = "its pictures have changed since it last sent their sums"
-
-
-def with_own_files(
-    store: StoreReader, blobs: BlobReader, common: ExportSet, names: Iterable[str]
-) -> tuple[ExportSet, list[str]]:
-    """Give these devices their own files. Also returns a warning for each that has to write its file itself."""
-    own = dict[str, File]()
-    warnings = []
-    for name in dict.fromkeys(names):
-        precision = common.precisions[name]
-        if precision not in common.files:
-            continue
-        with store.reading() as session:
-            row = versions.released(session).get(precision) or versions.current(session)
-            found = _own_file(session, blobs, session.get_one(Device, name), row, common.files[precision].model)
-        if isinstance(found, Obstacle):
-            warnings.append(
-                f"{name} gets the fleet's common file, not the model that it runs: {found.value}."
-                f" On the device, '{spell('save-model FILE')}' writes its own"
-            )
-        elif found is not None:
-            own[name] = File(found, kept=False)
-    return replace(common, own=own), warnings
-
-
-def _own_file(
-    session: JobSession, blobs: BlobReader, device: Device, row: Model, common: bytes
-) -> bytes | Obstacle | None:
-    """Return None if the device runs the common file as it is."""
-    info = device.info_or_blank
-    if site.HAS_GUESSES in info.codecs:
-        return Obstacle.GUESSES
-    if not (row.held_out and site.CAPABILITY in info.codecs and info.samples):
-        return None
-    sent = _sums_of(session, device, row)
-    try:
-        return sent if isinstance(sent, Obstacle) else _adapted(blobs, device, row, sent, common)
-    except (BlobError, ProtocolError):
-        return Obstacle.NO_SUMS
-
-
-def _sums_of(session: JobSession, device: Device, row: Model) -> DeviceSums | Obstacle:
-    if device.precision != row.rung:
-        return Obstacle.OTHER_PRECISION
-    sent = next((each for each in stored_sums.of_sender(session, device.id) if each.backbone == row.backbone), None)
-    if sent is None or not sent.labels:  # masked sums have no labels
-        return Obstacle.NO_SUMS
-    return sent if sent.source == device.info_or_blank.source else Obstacle.CHANGED
-
-
-def _adapted(blobs: BlobReader, device: Device, row: Model, sent: DeviceSums, common: bytes) -> bytes | None:
-    """Do what the device does in `edge.inference.classifier.learner`."""
-    _, sums = feature_sums.read(blobs.get(sent.digest))
-    if not site.has_other_sites(sums.count, row.pictures):
-        return None
-    facts = facts_in(common)
-    adapter = site.Adapter.for_file(facts, held_out.decode(blobs.get(row.held_out)))
-    info = device.info_or_blank
-    layer_KJ = adapter.fleet.whole() if sent.doubt or site.KEEPS_COMMON in info.codecs else adapter.adapted(sums)
-    labels_K, stored_KJ = site.changed_outputs(adapter.fleet, layer_KJ, facts)
-    rule = confidence.regions_for_sums(facts, sums)
-    if not (len(labels_K) or rule):
-        return None
-    answers = [(each.label, each.answer, each.pictures) for each in info.answers if info.rated == row.held_out]
-    added = {**rule, site.DEVICE_LEARNED_FROM: site.Source.LABELS.value}
-    return site.with_classifier(common, labels_K, stored_KJ, added | site.owner_facts(device.id, answers))

@@ -206,6 +206,7 @@ class DeviceInfo(Record):
     @classmethod
     def of(cls, birth: Birth) -> Self:
         fields = asdict(birth)
+        del fields["installations"]  # they have their own table
         return cls.view({name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()})
 
     def frame_mj_at(self, side: int) -> float:

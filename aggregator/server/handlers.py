@@ -11,7 +11,7 @@ from sqlalchemy import select, tuple_
 
 from bitfleet.aggregator import devices, rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.devices import installations, liveness
 from bitfleet.aggregator.members import joining, rollout
 from bitfleet.aggregator.models import classes, deployed, exports, pins
 from bitfleet.aggregator.models.classes.lists import own_names
@@ -162,7 +162,7 @@ def _on_envelope(
         _require_member(session, fleet, device, envelope)
         if isinstance(envelope.message, _CARRIED[where.door]):
             liveness.on_message(fleet, device, envelope.message, at_s, retained=retained)
-        _dispatch(session, context, where, device, envelope, at_s)
+        _dispatch(session, context, where, device, envelope, at_s, retained=retained)
     except RemoteProtocolError as error:
         ingest.count_refusal(session, device.id, error.refusal)
         if isinstance(envelope.message, Manifest) and where.door is TopicKind.MANIFEST:
@@ -189,13 +189,20 @@ def _require_member(session: JobSession, fleet: FleetContext, device: Device, en
 
 
 def _dispatch(
-    session: JobSession, context: JobContext, where: UplinkTopic, device: Device, envelope: Envelope, at_s: float
+    session: JobSession,
+    context: JobContext,
+    where: UplinkTopic,
+    device: Device,
+    envelope: Envelope,
+    at_s: float,
+    *,
+    retained: bool,
 ) -> None:
     match where.door, envelope.message:
         case TopicKind.STATE, State():
             pass  # `liveness` has stored it
         case TopicKind.BIRTH, Birth() as birth:
-            _on_birth(session, context, device, birth)
+            _on_birth(session, context, device, birth, envelope.time_ms / 1000 if retained else 0.0)
         case TopicKind.TELEMETRY, Telemetry() as telemetry:
             _on_telemetry(session, context, device, telemetry, envelope.time_ms / 1000)
         case TopicKind.RESPONSE, Decline() as decline:
@@ -218,7 +225,7 @@ def _require_task(where: UplinkTopic, task: str) -> None:
         raise Malformed(f"message for task {task!r} on the topic of {where.task!r}")
 
 
-def _on_birth(session: JobSession, context: JobContext, device: Device, birth: Birth) -> None:
+def _on_birth(session: JobSession, context: JobContext, device: Device, birth: Birth, clock_s: float) -> None:
     """Assign a precision to a connecting device, offer its model, and repeat its open offer.
 
     The model comes first, because a device that trains only the classifier needs it for the task.
@@ -228,6 +235,7 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     named = own_names(device)
     if not devices.on_birth(device, birth, context.fleet.clock()):
         return
+    installations.record(session, device, birth, before, context.fleet.clock(), clock_s)
     _end_energy_pauses(device, before)
     if birth.levels or before.levels:
         context.has_new_levels = True

@@ -33,6 +33,7 @@ _OF_DEVICE: Final = (
     "budget",
     "display_name",
     "group",
+    "installations",
 )
 
 

@@ -17,7 +17,7 @@ from sqlalchemy.exc import DatabaseError
 from sqlalchemy.orm import LoaderCriteriaOption, ORMExecuteState, Session, sessionmaker, with_loader_criteria
 
 from bitfleet.aggregator.errors import storage_failure
-from bitfleet.aggregator.storage import history
+from bitfleet.aggregator.storage import history, stored_installations
 from bitfleet.aggregator.storage.database import Database, SqliteFile, StoreError
 from bitfleet.aggregator.storage.postgres import Postgres
 from bitfleet.aggregator.storage.tables import BOOT, SCHEMA, UPGRADED, Base, Device, InJob, KeyValue, Model, NamedInJob
@@ -319,6 +319,7 @@ class Store(StoreReader):
             while self._extra_writes:
                 self._extra_writes.pop()(session)
             history.write(session)
+            stored_installations.write(session)
 
     @contextmanager
     def accompanied(self, write: Callable[[JobSession], object]) -> Iterator[None]:

@@ -43,6 +43,7 @@ from bitfleet.edge.system.waiting import Waiting
 from bitfleet.edge.training.preference import Preference, PreferringTrainer
 from bitfleet.edge.training.process import Trainer
 from bitfleet.protocol.plugins import Kind
+from bitfleet.protocol.wire.installations import Cause
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import Topics
 
@@ -115,10 +116,7 @@ def assembled(
         for each in all_downloads:
             each.on_failure = locator.requested.set
             each.sources = partial(weight_sources, folder / MODELS_FOLDER, folder / WORK_FOLDER)
-        opener = partial(timed_session, folder)
-        runtime, notes = Runtime.restore(folder / MODELS_FOLDER, threads=config.threads or 1, opener=opener)
-        for note in notes:
-            _warn(device, note)
+        runtime = _restored_runtime(config, device)
         meter = AboveIdle(opened.meter)
         backends = Backends(config, journal, runtime, meter, faults)
 
@@ -175,6 +173,15 @@ def assembled(
             Pricing(journal, account.account, runtime, pictures, backends.costs),
             account,
         )
+
+
+def _restored_runtime(config: Config, device: str) -> Runtime:
+    opener = partial(timed_session, config.state_dir)
+    runtime, notes = Runtime.restore(config.state_dir / MODELS_FOLDER, threads=config.threads or 1, opener=opener)
+    for note in notes:
+        _warn(device, note)
+    runtime.log_file(Cause.DAMAGED if notes else Cause.FOUND)
+    return runtime
 
 
 def _fleet(membership: Membership, trust: Trust, renewal: Renewal, locator: Locator) -> Fleet:

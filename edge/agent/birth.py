@@ -33,6 +33,7 @@ from bitfleet.protocol.operators import kernels
 from bitfleet.protocol.plugins import codec_stages
 from bitfleet.protocol.privacy import masked_payloads, votes
 from bitfleet.protocol.privacy.sealing import introduce
+from bitfleet.protocol.wire.installations import Installed
 from bitfleet.protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
 from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, to_map
 from bitfleet.protocol.wire.tasks import (
@@ -54,8 +55,11 @@ _ANSWER_BYTES = 15
 """The maximum size of one entry in `answers`."""
 
 
-def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
-    """Build the birth message. `packet_bytes` is the largest packet that the broker accepts."""
+def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) -> Birth:
+    """Build the birth message. `packet_bytes` is the largest packet that the broker accepts.
+
+    Installations from before the one with the number `reported` are left out.
+    """
     config = parts.device.config
     record = parts.device.journal.record
     runtime = parts.models.runtime
@@ -115,6 +119,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
             *([] if assumes_folds else [REMEMBERS_FOLDS]),
         ),
     )
+    birth = _with_installations(birth, runtime.installations.since(reported), packet_bytes)
     whole = replace(birth, frame_costs=price.frame_costs)
     birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
     if record.backends and parts.backends.has_options:
@@ -140,6 +145,12 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         held_back=record.held_back,
         groups=record.groups,
     )
+
+
+def _with_installations(birth: Birth, installations: tuple[Installed, ...], packet_bytes: int) -> Birth:
+    """Add as many of the newest as fit."""
+    longest_first = (replace(birth, installations=installations[first:]) for first in range(len(installations)))
+    return next((each for each in longest_first if _room_bytes(each, packet_bytes) >= 0), birth)
 
 
 def _turned_off(config: Config) -> tuple[str, ...]:

@@ -165,6 +165,7 @@ class Evaluator:
             if personal is not None:
                 with suppress(OSError):  # the classifier's file is gone even if the disk is full
                     self._models.runtime.personalize(None)
+                self._context.announce()
         elif lacks_energy or record.samples > site.MOST_LABELS or (record.samples and not record.classes):
             self._has_new_pictures = False
         elif self._wanted is None and (time.monotonic() >= self._look_due_s or self._looked_for != judgement.model):

@@ -50,6 +50,7 @@ from bitfleet.edge.training.task import Progress
 from bitfleet.protocol.errors import LocalProtocolError
 from bitfleet.protocol.wire.messages import (
     AgentOffer,
+    Birth,
     Classes,
     Log,
     LogRequest,
@@ -175,6 +176,7 @@ class Agent:
         self._resume_due_s = self._gates_due_s = self._last_contact_s = self._asked_at_s = time.monotonic()
         self._ask_due_s = time.monotonic()
         self._about_classes = ""
+        self._reported_installation = 0
 
     def run(self) -> bool:
         """Run until `stop` is called or the agent leaves. Returns whether a newer agent should replace this one.
@@ -477,6 +479,13 @@ class Agent:
             self._context.move(new)
         self._context.announce()
 
+    def _describe(self, parts: AgentParts, session: int) -> Birth:
+        """Repeat all installations until the aggregator is there to read them (BF-311)."""
+        is_lost = self._is_lost()
+        birth = describe(parts, session, self._link.packet_bytes, 0 if is_lost else self._reported_installation)
+        self._reported_installation = birth.installations[-1].number if birth.installations and not is_lost else 0
+        return birth
+
     def _make_link(self, parts: AgentParts, rng: random.Random) -> Link:
         device = parts.device
         fleet = parts.fleet
@@ -488,7 +497,7 @@ class Agent:
             device.key,
             fleet.server_key,
             device.journal,
-            birth=lambda session: describe(parts, session, self._link.packet_bytes),
+            birth=partial(self._describe, parts),
             status=lambda: GATED.get(device.journal.record.lifecycle, Status.ONLINE),
             on_up=lambda: self._inbox.put(_Connected()),
             on_message=self._inbox.put,

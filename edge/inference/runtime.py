@@ -23,6 +23,7 @@ import numpy as np
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.memory import release_memory
 from bitfleet.common.spelling import spell
+from bitfleet.edge.inference.installations import InstallationLog, RunningFile
 from bitfleet.edge.inference.kept_classifiers import KeptClassifiers
 from bitfleet.edge.inference.session import (
     PERSONAL_SUFFIX,
@@ -47,6 +48,7 @@ from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.operators.mending import mended
 from bitfleet.protocol.stored import from_stored
+from bitfleet.protocol.wire.installations import Cause
 
 SLOTS_FILE: Final = "slots.json"
 SPARE_FILE: Final = "spare"
@@ -99,6 +101,7 @@ class Runtime:
     def __init__(self, folder: Path, *, batch: int = 1, threads: int = 1, opener: Opener = session_of) -> None:
         self.inferred = 0
         self.kept = KeptClassifiers(folder)
+        self.installations = InstallationLog(folder)
         self._folder = folder
         self._batch = batch
         self._threads = threads
@@ -188,8 +191,15 @@ class Runtime:
             write_public(self._path(slot).with_suffix(PERSONAL_SUFFIX), *personal.encode())
         # A model offered again under a new version is the same model: keep the older one to roll back to.
         previous = self._previous if self.current and self.current.digest == slot.digest else self.current
-        self._switch(serving, previous)
+        self._switch(serving, previous, self._cause_of(slot))
         release_memory()
+
+    def _cause_of(self, offered: ModelSlot) -> Cause:
+        if offered.is_pinned:
+            return Cause.PINNED
+        if self.current is None:
+            return Cause.FIRST
+        return Cause.NEW_VERSION if self.current.precision == offered.precision else Cause.NEW_RUNG
 
     def _write(self, path: Path, data: bytes) -> None:
         spare = self._folder / SPARE_FILE
@@ -215,6 +225,7 @@ class Runtime:
         self._previous = None
         with suppress(ModelRefused):
             self._serving = self._load(previous) if previous else None
+        self.log_file(Cause.DAMAGED)
         return f"model {self._path(slot)}: missing or damaged; fetching it again"
 
     def personalize(self, personal: PersonalClassifier | None) -> None:
@@ -237,12 +248,12 @@ class Runtime:
         except ModelRefused:
             path.unlink(missing_ok=True)
             raise
-        self._switch(serving, self._previous)  # also notifies processes that watch the folder
+        self._switch(serving, self._previous, Cause.ADAPTED)  # also notifies processes that watch the folder
 
     def set_pinned(self, *, is_pinned: bool) -> None:
         """Pin the current model with the classifier that it has now, or release it. Raises NoModel."""
         slot = replace(self.require_current(), is_pinned=is_pinned)
-        self._switch(replace(self.serving, slot=slot), self._previous)
+        self._switch(replace(self.serving, slot=slot), self._previous, Cause.PINNED)
 
     def repair_pinned_classifier(self) -> None:
         """Write the classifier of a pinned model again if one of its two copies is lost or damaged."""
@@ -264,6 +275,18 @@ class Runtime:
         personal = serving.session.personal
         return personal.in_file(model) if personal else model
 
+    def log_file(self, cause: Cause) -> None:
+        """Add the file that is running to `installations`, unless it is the last one there."""
+        slot = self.current
+        if slot is None:
+            self.installations.add(RunningFile(), cause)
+            return
+        own_digest = ""
+        with suppress(OSError, MemoryError, ValueError, LookupError, ProtocolError):  # the model runs nevertheless
+            own_digest = sha256(self.own_file()).hexdigest()
+        self.installations.add(RunningFile(slot.version, slot.precision, slot.digest, own_digest), cause)
+        release_memory()
+
     def rollback(self) -> ModelSlot:
         """Roll back to the previous model, and reject the current one from now on. Raises NoModel or ModelRefused."""
         if self.is_pinned:
@@ -272,7 +295,7 @@ class Runtime:
             raise NoModel(f"rollback in {self._folder}: there is no previous model")
         previous = self._load(self._previous)
         write_atomic(self._folder / REFUSED_FILE, self.require_current().digest.encode())
-        self._switch(previous, None)
+        self._switch(previous, None, Cause.ROLLED_BACK)
         return self.require_current()
 
     @property
@@ -318,7 +341,7 @@ class Runtime:
             self.inferred += len(pictures_NCHW)
         return logits_NC
 
-    def _switch(self, serving: Serving, previous: ModelSlot | None) -> None:
+    def _switch(self, serving: Serving, previous: ModelSlot | None, cause: Cause) -> None:
         if serving.slot.is_pinned:
             self.kept.keep_pinned(serving.slot.digest, serving.session.personal)
             previous = None
@@ -329,6 +352,7 @@ class Runtime:
         self._serving = serving
         self._previous = previous
         self._seen = file_stamp(self._folder / SLOTS_FILE)
+        self.log_file(cause)
         keep = {slot.digest for slot in (serving.slot, previous) if slot is not None}
         for path in [path for path in self._folder.iterdir() if path.stem not in keep]:
             if path.suffix == ".onnx":

@@ -1,10 +1,12 @@
 """`bitfleet model inspect`, `diff`, `check` and `card`: the commands that read exported models."""
 
 import json
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any, Final
 
+import numpy as np
 import typer
 from rich.text import Text
 
@@ -35,10 +37,12 @@ from bitfleet.export.errors import ExportError
 from bitfleet.export.prediction import Figure, Measurement, Prediction, predict, read_measured
 from bitfleet.export.weights import load_weights
 from bitfleet.export.writer import parse, read_metadata
-from bitfleet.protocol.classifier import regions
-from bitfleet.protocol.classifier.confidence import CENTRES
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import regions, site
+from bitfleet.protocol.classifier.confidence import CENTRES, factor_of
 from bitfleet.protocol.costs.cost_model import Source
-from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.last_layer import last_layer_steps, last_layer_tensors, read_last_layer
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.operators.mending import made_valid
 from bitfleet.protocol.operators.provenance import has_changed_graph
@@ -225,11 +229,18 @@ def check(
     with about(path):
         architecture, precision, metadata = identify(parse(data))
         names = read_class_names(metadata)
+    if owner := metadata.get(site.DEVICE_KEY):
+        advice = f"compare its SHA-256 with '{spell('device installations')}'"
+        raise ExportError(f"{path} has the own classifier of device {owner}, which no weights file holds: {advice}")
     loaded = load_weights(weights)
-    if loaded.architecture.spec != architecture.spec:
+    solved = names if "backbone" in metadata else None
+    network = networks.variant(loaded.architecture, classes=architecture.classes) if solved else loaded.architecture
+    if network.spec != architecture.spec or len(solved or ()) > loaded.architecture.classes:
         raise ExportError(f"{weights} is for {loaded.architecture.spec}: {path} expects {architecture.spec}")
-    shown = pictures_for(pictures, loaded.architecture, names)
+    shown = pictures_for(pictures, architecture, names)
     tensors = tensors_for(loaded, precision, calibration_pictures(calibration, loaded.architecture))
+    if solved:
+        tensors = _as_a_fleet_exports(tensors, architecture, precision, solved, factor_of(metadata))
     with progress_bar("checking pictures") as progress:
         report = check_model(data, architecture, precision, tensors, shown.pictures_NCHW, progress)
     if made_valid(data) != data:
@@ -239,6 +250,15 @@ def check(
     facts = {"file": str(path), "precision": str(precision), "pictures": shown.source}
     facts |= check_facts(report, None if shown.labels_N is None else report.accuracy(shown.labels_N))
     show(facts, as_json=as_json, rated=rate(report.predictions_N, shown.labels_N, names))
+
+
+def _as_a_fleet_exports(
+    tensors: Tensors, network: Architecture, precision: Precision, names: Sequence[str], factor: float
+) -> Tensors:
+    """A pretrained fleet's file has only the outputs that name a class, and its confidence is calibrated."""
+    labels_K = np.flatnonzero([bool(name) for name in names])
+    tensors = tensors | last_layer_tensors(network, labels_K, factor * read_last_layer(network, tensors)[labels_K])
+    return tensors | last_layer_steps(network, precision, tensors)
 
 
 def write_card(

@@ -21,7 +21,7 @@ from bitfleet.export.pictures import load_pictures
 from bitfleet.export.weights import Weights, load_weights, weights_file
 from bitfleet.protocol.model.architecture import Architecture, Shape, Tensors
 from bitfleet.protocol.model.feature_layers import roots_of
-from bitfleet.protocol.model.precision import Precision, join
+from bitfleet.protocol.model.precision import FP32, Precision, join
 from bitfleet.protocol.model.rungs import typed_precision
 
 
@@ -117,12 +117,14 @@ def tensors_for(weights: Weights, precision: Precision, pictures_NCHW: UInt8 | N
     """Return the tensors to export at a precision, calibrated if there are pictures.
 
     Networks for photographs are calibrated on synthetic pictures if there are neither pictures nor stored steps.
+    Weights at full precision are calibrated rather than given the steps of another precision.
 
     Raises:
         ExportError: weights, precision or pictures are unusable.
     """
     is_pretrained = weights.architecture.crop or roots_of(weights.architecture)
-    if pictures_NCHW is None and is_pretrained and not weights.has_steps(precision):
+    prefers_floats = FP32 in weights.precisions and precision not in weights.precisions
+    if pictures_NCHW is None and is_pretrained and (prefers_floats or not weights.has_steps(precision)):
         pictures_NCHW = synthetic.pictures(synthetic.ENOUGH, weights.architecture.input_shape)
     if pictures_NCHW is None:
         return weights.at(precision)

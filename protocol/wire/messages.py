@@ -10,6 +10,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.wire.installations import MAX_INSTALLATIONS, Installed
 from bitfleet.protocol.wire.schema import Blob, Choice, Flag, Int, Real, Record, Sequence, Text, key
 from bitfleet.protocol.wire.spending import NO_BUDGET, NOTHING, BudgetUse, Spending
 
@@ -250,6 +251,7 @@ class Birth:
         score, validation_accuracy: its answer to a task of scoring the `rated` classifiers on its present pictures.
         idle_w: the idle power that its owner has stated; 0 for none.
         levels: the scale of brightness of its pictures, such as `0..4096`; empty if none has more than eight bits.
+        installations: the last changes of its model file, oldest first.
         is_pinned: whether it keeps its model and its own classifier unchanged, as a `ModelOffer` has told it to.
     """
 
@@ -307,6 +309,7 @@ class Birth:
     idle_w: float = key(52, Real(0, 1000), default=0.0)
     frame_costs: tuple[FrameCost, ...] = key(53, Sequence(Record(FrameCost), MAX_RUNGS), default=())
     levels: str = key(54, Text(32), default="")
+    installations: tuple[Installed, ...] = key(55, Sequence(Record(Installed), MAX_INSTALLATIONS), default=())
     is_pinned: bool = key(56, Flag(), default=False)
 
 

@@ -16,7 +16,7 @@ from bitfleet.common.installation import is_agent_only as _is_agent_only
 from bitfleet.pickled_names import resolve_pickled_names as _resolve_pickled_names
 
 if TYPE_CHECKING:
-    from bitfleet.client import Device, Fleet, Status, connect
+    from bitfleet.client import Device, Fleet, Installation, Status, connect
     from bitfleet.comparing import compare
     from bitfleet.errors import Error
     from bitfleet.evaluation import ClassResult, Evaluation, Prediction
@@ -52,6 +52,7 @@ __all__ = [
     "Exported",
     "Fleet",
     "HeatMap",
+    "Installation",
     "Measurement",
     "MergeRule",
     "Model",
@@ -76,7 +77,7 @@ _MODULES: Final = {
     "comparing": ("local-fleet", {"compare"}),
     "results": ("local-fleet", {"ClientResult", "Results", "RoundResult", "SystemResult"}),
     "simulating": ("local-fleet", {"simulate"}),
-    "client": ("aggregator", {"Device", "Fleet", "Status", "connect"}),
+    "client": ("aggregator", {"Device", "Fleet", "Installation", "Status", "connect"}),
     "errors": ("edge", {"Error"}),
     "evaluation": ("edge", {"ClassResult", "Evaluation", "Prediction"}),
     "installed": ("edge", {"DeviceModel", "device"}),

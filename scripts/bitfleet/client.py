@@ -2,12 +2,14 @@
 
 import os
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bitfleet.aggregator.api.client import Client, find, query
-from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView
+from bitfleet.aggregator.api.client import Client, find, parse, query
+from bitfleet.aggregator.api.views.devices import DeviceView
 from bitfleet.aggregator.api.views.fleet import StatusView
+from bitfleet.aggregator.api.views.installations import InstallationView
 from bitfleet.aggregator.api.views.models import ModelView
 from bitfleet.aggregator.commands.console import device_path
 from bitfleet.aggregator.storage.state_dir import likely_state_dir
@@ -49,6 +51,25 @@ class Device:
     planned_j_per_day: float | None = None
 
 
+@dataclass(frozen=True)
+class Installation:
+    """A file that a device ran from `installed_at` until its next entry. Times are in UTC.
+
+    `sha256` is that of the file with the device's own classifier, and `common_sha256` that of the file that it was
+    offered. What is not known is empty or None.
+    """
+
+    device: str
+    job: str
+    version: int | None
+    rung: str
+    sha256: str
+    common_sha256: str
+    cause: str
+    installed_at: datetime
+    reported_at: datetime
+
+
 class Fleet:
     """An aggregator, as `connect` finds it. Every method raises `Error` if a request fails or is rejected."""
 
@@ -64,6 +85,16 @@ class Fleet:
     def devices(self) -> list[Device]:
         with as_error():
             return [_device(row) for row in self._server.read_all(DeviceView, "/devices")]
+
+    def installations(self, device: str | None = None, *, at: datetime | None = None) -> list[Installation]:
+        """List the files that a device has run, newest first, or the one that each device runs.
+
+        With `at`, list only what was running at that time. A time without a zone is local.
+        """
+        with as_error():
+            owner = "" if device is None else device_path(self._server, device)
+            path = query(f"{owner}/installations", at=at and at.timestamp())
+            return [_installation(row) for row in self._server.read_all(InstallationView, path)]
 
     def set_budget(self, device: str, joules_per_day: float | str | None) -> None:
         """Limit a device's energy: joules a day, `"70Wh"` or `"500Wh for 7 days"`. None removes the limit."""
@@ -86,24 +117,27 @@ class Fleet:
         with as_error():
             return self._server.join_token(uses=uses, ttl_s=3600 * hours, group=group)
 
-    def model(self, device: str) -> "Model":
-        """Download the common file of a device's rung, without its own classifier. This also needs the extra `edge`."""
+    def model(self, device: str, *, at: datetime | None = None) -> "Model":
+        """Download the common file that a device runs, or ran `at` a time, without its own classifier.
+
+        This also needs the extra `edge`.
+        """
         from bitfleet import Model  # noqa: PLC0415 (says which extra is missing)
         from bitfleet.model import _from_record  # noqa: PLC0415
 
         with as_error():
-            row = self._server.read(DeviceDetail, device_path(self._server, device))
-            if not row.model_version:
-                raise Error(f"device {device} runs no model yet")
-            version = self._server.read(ModelView, query(f"/models/{row.model_version}", job=row.job))
+            path = query(f"{device_path(self._server, device)}/installations", at=at and at.timestamp(), limit=1)
+            entries = [parse(InstallationView, row) for row in self._server.get(path)]
+            if not entries or entries[0].version is None:
+                raise Error(f"device {device} " + (f"has no known model at {at}" if at else "runs no model yet"))
+            entry = entries[0]
+            runs = f"device {device} {'ran' if at else 'runs'} version {entry.version}"
+            version = self._server.read(ModelView, query(f"/models/{entry.version}", job=entry.job))
             if version.is_withheld:
-                raise Error(f"device {device} runs version {row.model_version}, which a forgotten device has taught")
-            files = version.exports
-            if not files:
-                raise Error(f"device {device} runs version {row.model_version}, whose files are no longer kept")
-            runs = row.model_precision or row.precision
-            file = next((each for each in files if each.precision == runs), files[0])
-            model = Model(self._server.blob(file.digest))
+                raise Error(f"{runs}, which a forgotten device has taught")
+            if entry.common_sha256 not in {file.digest for file in version.exports}:
+                raise Error(f"{runs}, whose files are no longer kept")
+            model = Model(self._server.blob(entry.common_sha256))
         if version.accuracy_record:
             model.accuracy = _from_record(version.accuracy_record.model_dump())
         return model
@@ -137,3 +171,8 @@ def _device(row: DeviceView) -> Device:
         fixed_rung=row.fixed_rung,
         planned_j_per_day=row.planned_j_per_day,
     )
+
+
+def _installation(row: InstallationView) -> Installation:
+    times = {name: datetime.fromtimestamp(getattr(row, name), UTC) for name in ("installed_at", "reported_at")}
+    return Installation(**row.model_dump(include=set(Installation.__dataclass_fields__)) | times)

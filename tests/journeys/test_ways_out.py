@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from hashlib import sha256
 from pathlib import Path
 
 import numpy as np
@@ -72,6 +73,11 @@ def take_from_fleet(http, device: str) -> set[str]:
     typed(f"export --rung {rung} --out out/rung")
     typed("model list --download out/download")
     typed(f"agent save-model out/saved.onnx --state {device}")
+    saved = sha256((OUT / "saved.onnx").read_bytes()).hexdigest()
+    eventually(lambda: saved in {each.sha256 for each in bitfleet.connect().installations(device)}, "its entry")
+    for weights in OUT.glob("download/weights-*.bf"):
+        (model,) = OUT.glob(f"download/{weights.stem.replace('weights', 'model')}-*.onnx")
+        typed(f"model check {model} --weights {weights}")
     bitfleet.connect().model(device).export(OUT / "client.onnx")
     with bitfleet.device(device) as model:
         model.export(OUT / "own.onnx")

@@ -73,21 +73,28 @@ class ExportPlan:
 
 
 def export_plan(
-    session: JobSession, job: Job, order: Order, context: JobContext | None = None, after: int | None = None
+    session: JobSession,
+    job: Job,
+    order: Order,
+    context: JobContext | None = None,
+    after: int | None = None,
+    version: int | None = None,
 ) -> ExportPlan:
     """Plan an export. A stopped aggregator has no `context`. Raises CommandRefused if nothing fits the order.
 
     A version from `after` that round does not wait for further labels, since a busy fleet always has some.
+    With a `version`, the plan is for exactly that one, and is ready.
     """
     last = newest_round(session)
     number = last.number if last else 0
-    view = eligibility.fleet_view(session, context, number + 1) if context else None
+    view = eligibility.fleet_view(session, context, number + 1) if context and version is None else None
     reading = _reading_on(session, job, order.board) if order.board else None
-    chosen = (
-        _of_ladder(session, job, order, reading, view, after)
-        if job.solves
-        else _of_trained(session, job, order, reading)
-    )
+    if version is not None:
+        chosen = _of_version(session, job, order, reading, version)
+    elif job.solves:
+        chosen = _of_ladder(session, job, order, reading, view, after)
+    else:
+        chosen = _of_trained(export_set.model_of(session, None), job, order, reading)
     cost = order.cost(chosen.rung, job.network, reading)
     warnings = (*chosen.warnings, *order.warnings(cost))
     return replace(chosen, name=job.rung_name(chosen.rung), cost=cost, warnings=warnings, round=number)
@@ -118,9 +125,26 @@ def _reading_on(session: JobSession, job: Job, board: str) -> Reading:
     return reading_at
 
 
-def _of_trained(session: JobSession, job: Job, order: Order, reading: Reading | None) -> ExportPlan:
+def _of_version(session: JobSession, job: Job, order: Order, reading: Reading | None, version: int) -> ExportPlan:
+    row = session.get(Model, version)
+    if row is None or not row.released:
+        raise CommandRefused(Fault.NOT_FOUND, f"model version {version} is not known")
+    if why_not := export_set.why_not_exportable(session, row):
+        raise CommandRefused(Fault.CONFLICT, why_not)
+    if not row.backbone:
+        return _of_trained(row, job, order, reading)
+    listed = [*requests.all_rungs(session, job), *job.top_precisions]
+    own = [row.rung, *[str(FP32)] * row.is_top]
+    fitting = order.candidates(list(dict.fromkeys([*own, *listed])), job, reading)
+    rung = next((name for name in own if name in fitting), None)
+    if rung is None:
+        is_for = f"model version {version} is one of {job.rung_name(row.rung)}"
+        raise CommandRefused(Fault.NOT_FOUND, f"{is_for}: expected a version of {job.rung_name(fitting[0])}")
+    return ExportPlan(rung, ExportState.READY, version=version)
+
+
+def _of_trained(row: Model, job: Job, order: Order, reading: Reading | None) -> ExportPlan:
     """A job that trains from scratch has no ladder, so take the most bits that fit."""
-    row = export_set.model_of(session, None)
     if not row.precisions:
         raise CommandRefused(Fault.CONFLICT, "there is no model yet: the first round makes one")
     trained = sorted(map(Precision.parse, row.precisions), key=lambda each: (-each.weight_bits, -each.activation_bits))
@@ -257,14 +281,11 @@ _BUILDING: Final = Lock()
 """Building a file takes several times its size in memory, so requests take turns."""
 
 
-def newest_file(context: JobContext, rung: str, planned: int | None) -> tuple[str, int, bytes]:
-    """Return a rung's stored name, its version and its file."""
+def rung_file(context: JobContext, rung: str, version: int | None) -> tuple[str, int, bytes]:
+    """Return a rung's stored name, its version and its file. Without a `version`, that is the newest."""
     with context.store.reading() as session:
         # Without the context, a label that has just arrived does not hold up a download.
-        found = export_plan(session, context.job, Order(rung))
-        row = versions.released(session).get(found.rung) if found.version is None else None
-        if row is not None and row.version == planned and can_export(session, row):
-            found = replace(found, version=planned)
+        found = export_plan(session, context.job, Order(rung), version=version)
         if found.version is None:
             raise CommandRefused(Fault.CONFLICT, f"{found.rung} is not ready: export it again")
         row = session.get_one(Model, found.version)
@@ -276,7 +297,8 @@ def newest_file(context: JobContext, rung: str, planned: int | None) -> tuple[st
 
 def _read_or_build(context: JobContext, row: Model, rung: str, file: Export | None) -> bytes:
     """A file at fp32 is large, and is stored only if devices may run it."""
-    advice = f"{rung} has no intact file: run '{spell('export')}' on the aggregator's machine"
+    command = spell("export", "--round", str(row.version))
+    advice = f"{rung} has no intact file of version {row.version}: run '{command}' on the aggregator's machine"
     try:
         if file is not None:
             return mended(context.fleet.blobs.get(file.digest))

@@ -23,7 +23,7 @@ from bitfleet.aggregator.api.views.models import (
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.model_states import Deployed
-from bitfleet.aggregator.models import classes, deployed, evaluation, forgotten, versions
+from bitfleet.aggregator.models import backbone, classes, deployed, evaluation, forgotten, versions
 from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.models.evaluation import Evaluation, fine_tuned_without
 from bitfleet.aggregator.rounds.kinds import masked_solve
@@ -105,11 +105,18 @@ def _model(session: JobSession, context: JobContext, row: Model, evaluated: Eval
         is_current=is_current,
         can_restore=is_kept and not is_current and not why_not_restorable(session, row),
         rung=row.lower_rung,
+        steps_digest=_steps_digest(session, row) if is_current else "",
         is_withheld=forgotten.is_withheld(session, row),
         exports=files if row.held_out or not row.backbone else [],
         evaluation=evaluation_view(evaluated),
         accuracy_record=evaluation.accuracy_of(session, context, row),
     )
+
+
+def _steps_digest(session: JobSession, row: Model) -> str:
+    """Until it is fine-tuned, the top rung has the pretrained network's weights, which were quantized separately."""
+    is_pretrained = row.backbone and row.is_top and not row.trained
+    return backbone.quantized(session, row.backbone).get(row.rung, "") if is_pretrained else ""
 
 
 def _current_versions(session: JobSession) -> set[int | None]:

@@ -11,9 +11,9 @@ from bitfleet.aggregator.api.views.models import rung_namer
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.jobs.job import SOLVED, Job
 from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
-from bitfleet.aggregator.models import classes, export_set, versions
+from bitfleet.aggregator.models import classes, export_set, own_files, versions
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.models.export_set import ExportSet, Selection, collect_files, with_own_files
+from bitfleet.aggregator.models.export_set import ExportSet, Selection, collect_files
 from bitfleet.aggregator.planner.rungs.reasons import Code
 from bitfleet.aggregator.scheduler.ladder import status
 from bitfleet.aggregator.storage import state_dir
@@ -59,13 +59,15 @@ def classes_grow(state: Path, job: str) -> bool:
         return classes.grows(session)
 
 
-def rung_file(state: Path, job: str, order: Order, fleet: str | None, cache: Cache | None) -> tuple[ExportPlan, bytes]:
+def rung_file(
+    state: Path, job: str, order: Order, version: int | None, fleet: str | None, cache: Cache | None
+) -> tuple[ExportPlan, bytes]:
     """Read the model that an order asks for. Raises ExportError if that needs devices."""
     settings = stored_job(state, job)
     blobs = BlobReader(state / state_dir.BLOBS)
     with closing(StoreReader(state_dir.database_of(state))) as store, blobs.held():
         with store.of(job).reading() as session:
-            plan = export_plan(session, settings, order)
+            plan = export_plan(session, settings, order, version=version)
             if plan.version is None:
                 raise ExportError(plan.text)
             row = session.get_one(Model, plan.version)
@@ -80,22 +82,33 @@ def device_files(
     selection: Selection,
     *,
     number: int | None,
+    at: float | None,
     hold_out: HoldOut | None,
     fleet: str | None,
     cache: Cache | None,
     progress: Callable[[int, int], None],
 ) -> tuple[ExportSet, list[str]]:
-    """Read the files of some devices, with warnings. Without a round's `number`, they are what the devices run."""
+    """Read the files of some devices, with warnings. By default, they are what the devices are meant to run."""
     blobs = BlobReader(state / state_dir.BLOBS)
     with closing(StoreReader(state_dir.database_of(state))) as fleet_store, blobs.held():
         store = fleet_store.of(job)
         found = collect_files(
-            store, blobs, selection, number=number, hold_out=hold_out, fleet=fleet, cache=cache, progress=progress
+            store,
+            blobs,
+            selection,
+            number=number,
+            at=at,
+            hold_out=hold_out,
+            fleet=fleet,
+            cache=cache,
+            progress=progress,
         )
         if number is not None:
-            return found, []
+            return found, own_files.adapted_warnings(store, found, selection.names)
+        if at is not None:
+            return own_files.with_own_files(store, blobs, found, selection.names, at)
         found, warnings = _with_warnings(store, found, rung_namer(pretrained_architecture(state, job)))
-        found, obstacles = with_own_files(store, blobs, found, selection.names)
+        found, obstacles = own_files.with_own_files(store, blobs, found, selection.names)
         return found, warnings + obstacles
 
 

@@ -25,6 +25,8 @@ build_eagerly()  # before any route is declared
 
 T = TypeVar("T")
 ROUND_LIMIT = (1 << 31) - 1
+LATEST = 1e11
+"""A Unix time in the year 5138, safely below the limit of `datetime`."""
 BODY = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 """Errors that can occur before a request body is parsed."""
 REFUSED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)

@@ -22,11 +22,12 @@ from bitfleet.aggregator.api.queries import Page, require_device
 from bitfleet.aggregator.api.queries.devices import DeviceFilter, device_detail, device_views
 from bitfleet.aggregator.api.routes import MISSING, PAGED, DeviceName, PagerDep, found, reading_router, writing_router
 from bitfleet.aggregator.api.routes.leaves import (
+    LeafList,
     LeafSilent,
     at_its_leaf,
     is_in_leaves,
     requests_of,
-    with_devices_of_leaves,
+    with_rows_of_leaves,
 )
 from bitfleet.aggregator.api.views import some_of
 from bitfleet.aggregator.api.views.changes import (
@@ -83,7 +84,9 @@ def devices(
     leaves = api.fleet.peers.all()
     if leaves and not page.next:
         query = {"name": name, "status": status, "precision": precision, "group": group, "job": job}
-        page = from_thread.run(with_devices_of_leaves, request, leaves, page, window, query)
+        page = from_thread.run(
+            with_rows_of_leaves, request, leaves, page, window, LeafList("/devices", DeviceView, query)
+        )
     return pager.show(page)
 
 

@@ -27,6 +27,7 @@ from bitfleet.aggregator.api.queries.fleet import (
 )
 from bitfleet.aggregator.api.queries.rounds import result_of, round_detail, round_views, update_views
 from bitfleet.aggregator.api.routes import (
+    LATEST,
     MISSING,
     PAGED,
     REFUSED,
@@ -72,8 +73,6 @@ writing = writing_router()
 READY_WITHIN_S = 5.0
 _BRIEF = f"with over {PORTION} devices, list only a few notable ones, and the problems of the last half-minute's check"
 
-LATEST: Final = 1e11
-"""A Unix time in the year 5138, safely below the limit of `datetime`."""
 WEEK_S: Final = 7 * 86400.0
 
 

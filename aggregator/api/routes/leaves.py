@@ -5,8 +5,9 @@ import ssl
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 from urllib.parse import parse_qs, quote, urlencode, urlsplit
 
 from anyio import from_thread
@@ -25,7 +26,6 @@ from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.api.queries import LARGEST, BadCursor, Page, Window
 from bitfleet.aggregator.api.queries.fleet import leaf_views
 from bitfleet.aggregator.api.routes import MISSING, DeviceName, found, reading_router, writing_router
-from bitfleet.aggregator.api.views.devices import DeviceView
 from bitfleet.aggregator.api.views.fleet import LeafView
 from bitfleet.aggregator.roles import Actor
 from bitfleet.aggregator.storage.tables import Device
@@ -34,6 +34,8 @@ from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.aggregator.transport.leaves.peers import Leaf, Peers
 from bitfleet.aggregator.transport.leaves.registry import Leaves
 from bitfleet.protocol.wire.membership import fingerprint
+
+Row = TypeVar("Row", bound=BaseModel)
 
 ANSWERS_WITHIN_S: Final = 10.0
 """The timeout when the root needs a leaf's response to build its own."""
@@ -264,18 +266,23 @@ async def answer_of_leaf(request: Request, error: Exception) -> Response:
 
 
 def is_in_leaves(window: Window) -> bool:
-    """Whether a page of the device list starts after the root's own devices."""
+    """Whether a page of a list of devices starts after the root's own devices."""
     return OF_LEAF in window.cursor
 
 
-async def with_devices_of_leaves(
-    request: Request,
-    leaves: Sequence[Leaf],
-    page: Page[DeviceView],
-    window: Window,
-    query: Mapping[str, str],
-) -> Page[DeviceView]:
-    """Fill a page with devices from each leaf in turn. The cursor holds the leaf's name and the leaf's cursor."""
+@dataclass(frozen=True)
+class LeafList(Generic[Row]):
+    """A list of the API that has a row for each device. The rows have the field `leaf`."""
+
+    path: str
+    model: type[Row]
+    query: Mapping[str, object]
+
+
+async def with_rows_of_leaves(
+    request: Request, leaves: Sequence[Leaf], page: Page[Row], window: Window, listed: LeafList[Row]
+) -> Page[Row]:
+    """Fill a page with rows from each leaf in turn. The cursor holds the leaf's name and the leaf's cursor."""
     begin, _, cursor = window.cursor.partition(OF_LEAF) if is_in_leaves(window) else ("", "", "")
     rows = page.rows
     for leaf in leaves:
@@ -284,16 +291,16 @@ async def with_devices_of_leaves(
         left = (window.limit or LARGEST) - len(rows)
         if not left:
             return Page(rows, f"{leaf.name}{OF_LEAF}")
-        wanted = {**query, "limit": left, "cursor": cursor if leaf.name == begin else ""}
+        wanted = {**listed.query, "limit": left, "cursor": cursor if leaf.name == begin else ""}
         try:
-            answer = await requests_of(request).get(leaf, _user(request), "/devices", wanted)
+            answer = await requests_of(request).get(leaf, _user(request), listed.path, wanted)
         except LeafSilent:
             continue
         if answer.status == HTTPStatus.UNPROCESSABLE_ENTITY:
             raise BadCursor(answer.json()["detail"])
         if answer.status != HTTPStatus.OK:
             raise HTTPException(HTTPStatus.BAD_GATEWAY, f"leaf aggregator {leaf.name} returned status {answer.status}")
-        rows += (DeviceView.model_validate(row | {"leaf": leaf.name}) for row in answer.json())
+        rows += (listed.model.model_validate(row | {"leaf": leaf.name}) for row in answer.json())
         if next_page := following("", answer.headers.get("Link", "")):
             (next_cursor,) = parse_qs(urlsplit(next_page).query)["cursor"]
             return Page(rows, f"{leaf.name}{OF_LEAF}{next_cursor}")

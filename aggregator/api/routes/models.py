@@ -11,7 +11,7 @@ from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.control import fleet_commands
 from bitfleet.aggregator.api.control.fleet_commands import accept_fall, accept_labels, undo_fall
 from bitfleet.aggregator.api.problems import documented
-from bitfleet.aggregator.api.queries.export import ExportPlan, export_plan, newest_file
+from bitfleet.aggregator.api.queries.export import ExportPlan, export_plan, rung_file
 from bitfleet.aggregator.api.queries.ladder import ladder_view
 from bitfleet.aggregator.api.queries.models import classes_view, model_view, model_views
 from bitfleet.aggregator.api.queries.rounds import learning_points
@@ -19,6 +19,7 @@ from bitfleet.aggregator.api.routes import (
     MISSING,
     PAGED,
     REFUSED,
+    ROUND_LIMIT,
     Number,
     PagerDep,
     RungName,
@@ -60,7 +61,7 @@ downloads = APIRouter(
     responses=documented(*REFUSED, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY),
 )
 _After = Annotated[int | None, Query(description="a round: a later version is ready even if labels keep arriving")]
-_Planned = Annotated[int | None, Query(description="that of the plan; it is served even if its request has just ended")]
+_Version = Annotated[int | None, Query(ge=0, le=ROUND_LIMIT, description="exactly this one; by default, the newest")]
 
 
 # --- versions ---
@@ -193,23 +194,25 @@ def name_classes(api: JobApiDep, body: ClassesRequest) -> None:
 
 
 @downloads.get("/export")
-def plan_export(api: JobApiDep, order: Annotated[Order, Depends()], after: _After = None) -> ExportPlan:
+def plan_export(
+    api: JobApiDep, order: Annotated[Order, Depends()], after: _After = None, version: _Version = None
+) -> ExportPlan:
     """The most accurate rung of a precision or within a board's limits, and what it needs before it can be exported."""
     with api.context.store.reading() as session:
-        return export_plan(session, api.context.job, order, api.context, after)
+        return export_plan(session, api.context.job, order, api.context, after, version)
 
 
 @downloads.get("/export/{name}/model", response_class=Response, responses={200: {"content": {BINARY: {}}}})
-def export_model(api: JobApiDep, name: RungName, version: _Planned = None) -> Response:
-    """Download a rung's newest ONNX file, with its accuracy in the metadata."""
-    rung, number, model = newest_file(api.context, name, version)
+def export_model(api: JobApiDep, name: RungName, version: _Version = None) -> Response:
+    """Download a rung's ONNX file, with its accuracy in the metadata."""
+    rung, number, model = rung_file(api.context, name, version)
     if api.actor is not ANONYMOUS:
         api.record("download", job=api.context.name, version=number, precision=rung)
     return Response(model, media_type=BINARY)
 
 
 @downloads.get("/export/{name}/card", response_class=PlainTextResponse)
-def export_card(api: JobApiDep, name: RungName, version: _Planned = None) -> str:
+def export_card(api: JobApiDep, name: RungName, version: _Version = None) -> str:
     """The model card of that file, in Markdown."""
-    *_, model = newest_file(api.context, name, version)
+    *_, model = rung_file(api.context, name, version)
     return card(model)

@@ -6,7 +6,7 @@ from typing import Annotated, NamedTuple, Self
 
 from pydantic import ConfigDict, Field, StrictBool, model_validator
 
-from bitfleet.aggregator.api.views import Column, Table, View
+from bitfleet.aggregator.api.views import Column, Table, Time, View
 from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.rungs.reasons import Blocked
@@ -103,6 +103,9 @@ class ModelView(View):
     missing: dict[str, int] = Field(default={}, description="learned pictures that it lacks, by the absent device")
     trained_in: list[int] = Field(default=[], description="the rounds that fine-tuned a pretrained network")
     exports: list[ExportView]
+    steps_digest: str = Field(
+        default="", description="of the weights that have its quantization steps, if its own lack them"
+    )
     evaluation: EvaluationView | None = Field(default=None, description="null if no device evaluated it")
     accuracy_record: ModelAccuracy | None = Field(
         default=None, description="null if not measured, or trained from scratch"
@@ -157,6 +160,7 @@ def version_table(models: Sequence[ModelView], heading: str) -> Table[VersionFil
     """List each file of these versions. `heading` is that of `rung_heading`."""
     columns: list[Column[VersionFile]] = [
         Column("version", lambda row: str(row.model.version), is_number=True),
+        Column("made", lambda row: Time(row.model.made_at, "at")),
         Column(heading, lambda row: row.file.name or row.file.precision),
         Column("size", lambda row: size(row.file.model_bytes), is_number=True),
         Column("accuracy", lambda row: _accuracy(row.model.accuracy_record, row.file.accuracy)),

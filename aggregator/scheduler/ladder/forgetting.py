@@ -17,7 +17,15 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, stages
 from bitfleet.aggregator.scheduler.tasks import newest_round
-from bitfleet.aggregator.storage import entries, stored_devices, stored_models, stored_rounds, stored_sums, stored_tasks
+from bitfleet.aggregator.storage import (
+    entries,
+    stored_devices,
+    stored_installations,
+    stored_models,
+    stored_rounds,
+    stored_sums,
+    stored_tasks,
+)
 from bitfleet.aggregator.storage.entries import WITHDRAWALS, Withdrawal
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, Model, Pause, RoundCode
@@ -83,6 +91,7 @@ def _leave_out(session: JobSession, device: str) -> None:
 def forget(session: JobSession, context: JobContext, member: Device) -> Forgotten:
     """Forget a device in every job that it has worked for."""
     pictures = delete_sums(session, context, member)
+    stored_installations.delete_of_device(session, member.id)
     session.enter(None)
     jobs = stored_tasks.jobs_with_updates(session, member.id)
     rungs = list[str]()

@@ -42,6 +42,7 @@ _A: Final = "bitfleet.aggregator.commands"
 _DEVICE: Final = (
     _of(f"{_A}.devices", "explain logs energy", list="devices")
     | _of(f"{_A}.changes", "rung rename group quarantine release revoke forget cancel_change training_budget")
+    | _of(f"{_A}.installations", "installations")
     | _of(f"{_A}.users", "applicants approve reject tokens")
     | _of(f"{_A}.agents", "agents")
 )

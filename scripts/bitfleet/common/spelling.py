@@ -12,7 +12,7 @@ _VERBS: Final = {
     "": "demo learn classify evaluate measure compare simulate serve run camera flash token open status explain doctor"
     " budget export pick",
     "device": "list explain rung logs rename group quarantine release revoke forget cancel-change energy"
-    " training-budget applicants approve reject tokens agents",
+    " training-budget installations applicants approve reject tokens agents",
     "model": "list request classes restore reset undo accept inspect diff card check build slice nested adopt"
     " calibrate mixed",
     "job": "list add remove rounds pause resume abort privacy",

@@ -28,6 +28,7 @@ from bitfleet.protocol.model.precision import Precision, parse_several
 from bitfleet.protocol.networks import FAMILIES, cnn4
 from bitfleet.protocol.privacy import masked_payloads
 from bitfleet.protocol.wire import envelope
+from bitfleet.protocol.wire.installations import Cause, Installed
 from bitfleet.protocol.wire.messages import (
     GUARDED_BY_SESSION,
     NUMBERS,
@@ -142,6 +143,13 @@ OF_BACKENDS: Final = (
     replace(_example(Birth), backends=BACKENDS, backend="tensorrt:4"),
     replace(_example(ModelOffer), backend="cpu:2"),
 )
+WITH_INSTALLATIONS: Final = replace(
+    _example(Birth),
+    installations=(
+        Installed(7, 3600.5, Cause.NEW_VERSION, 12, "W4A4@96", bytes(range(32)), bytes(range(32))),
+        Installed(8, 0.0, Cause.ADAPTED, 12, "W4A4@96", bytes(range(32)), bytes(range(1, 33))),
+    ),
+)
 
 
 def table(spec: str) -> Vector:
@@ -238,8 +246,8 @@ FILES: Final[Files] = {
     "3-payloads/payloads-7.json": payload_facts,
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
-    "4-messages/messages-20.json": partial(signed_messages, *OF_BACKENDS),
-    "tables/messages-31.json": messages,
+    "4-messages/messages-21.json": partial(signed_messages, *OF_BACKENDS, WITH_INSTALLATIONS),
+    "tables/messages-32.json": messages,
     "tables/headers-9.json": headers,
     "tables/refusals-2.json": refusals,
     "tables/networks/centres.json": centres,

@@ -3,6 +3,8 @@
 import json
 import shutil
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from hashlib import sha256
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +17,7 @@ from support.fleets.fleet import Fleet, Opener, ScriptedDevice
 from support.fleets.solved_fleet import SOLVED, has, ready, round_of
 from typer.testing import CliRunner
 
-from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
+from bitfleet.aggregator.storage.tables import DeviceSums, Export, Installation, Model
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
@@ -28,6 +30,7 @@ from bitfleet.export.card import card
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.classifier import site as site_module
 from bitfleet.protocol.classifier.metadata import facts_in
+from bitfleet.protocol.errors import ExpectedError
 from bitfleet.protocol.operators import onnx_file
 from bitfleet.protocol.wire.messages import Offer
 
@@ -149,6 +152,27 @@ def test_a_device_and_its_exported_file_give_the_same_classes(site: Site) -> Non
     common, _ = site.export()
     assert common.name == "W8A8.onnx"
     assert (plain_logits(common).argmax(axis=1) != running_NC.argmax(axis=1)).any()
+
+
+def test_the_file_of_a_time_has_the_sha_256_in_the_record_or_is_not_written(site: Site) -> None:
+    runtime = site.adapt()
+    own = runtime.serving.session.personal
+    runtime.personalize(replace(own, facts={**own.facts, "device": "site-0"}))
+    site.device.say_birth(model_digest=runtime.digest, installations=runtime.installations.since(0))
+    entry = site.fleet.rows(Installation)[-1]
+    assert (entry.cause, entry.sha256) == ("adapted", sha256(runtime.own_file()).hexdigest())
+    then = datetime.fromtimestamp(site.fleet.shared.clock() + 1, UTC).isoformat()
+    file, _ = site.export("--device", "site-0", "--at", then)
+    assert file.read_bytes() == runtime.own_file()
+    with pytest.raises(ExpectedError, match="has the own classifier of device site-0"):
+        CliRunner().invoke(app, ["model", "check", str(file), "--weights", str(file)], catch_exceptions=False)
+
+    save(site.data / "ant", pictures(0, 0, 5, seed=3), "new-")
+    site.announce(site_module.CAPABILITY, source=open_source(site.data).state(None))
+    round_of(site.fleet)
+    with pytest.raises(ExpectedError, match="with its own classifier, which only the device had"):
+        site.export("--device", "site-0", "--at", then)
+    assert "ran another file of version" in site.export("--device", "site-0", "--round", str(entry.version))[1]
 
 
 def test_a_plain_export_keeps_a_learned_model_of_the_same_name(site: Site) -> None:

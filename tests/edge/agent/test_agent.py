@@ -257,6 +257,28 @@ def test_no_round_waits_for_a_model(
         aggregator.wait_for(Birth, lambda birth: birth.model_digest == sha256(model).digest())
 
 
+def test_installations_are_repeated_until_an_aggregator_has_them(
+    device: Device, aggregator: ScriptedAggregator
+) -> None:
+    """BF-311."""
+
+    def reported_with(version: int) -> list[int]:
+        offer = aggregator.offer_model(export(version), version)
+        birth = aggregator.wait_for(Birth, lambda birth: birth.model_digest == offer.digest)
+        return [each.version for each in birth.installations]
+
+    with device.running():
+        aggregator.wait_for(Birth)
+        assert [reported_with(version)[-2:] for version in (1, 2)] == [[1], [1, 2]]
+        assert 1 not in reported_with(3)
+        aggregator.say_state(online=False)
+        assert reported_with(4) == [1, 2, 3, 4]
+    session = read_record(device.folder / "journal").session
+    with device.running():
+        birth = aggregator.wait_for(Birth, lambda birth: birth.session > session)
+        assert [each.version for each in birth.installations] == [1, 2, 3, 4]
+
+
 def test_all_cores_work_until_the_aggregator_chooses_fewer(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

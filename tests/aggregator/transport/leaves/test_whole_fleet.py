@@ -21,6 +21,8 @@ from bitfleet.aggregator.api.client import following
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.roles import ANONYMOUS, LOCAL, Actor, Role
 from bitfleet.aggregator.server.service import Service
+from bitfleet.aggregator.storage import stored_installations
+from bitfleet.aggregator.storage.stored_installations import NewInstallation
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.aggregator.transport.leaves import peers
 from bitfleet.aggregator.transport.leaves.exchange import Exchange
@@ -91,7 +93,10 @@ def add(service: Service, names: list[str]) -> None:
     with service.api.fleet.store.transaction() as session:
         for place, name in enumerate(names):
             key = SigningKey(bytes([place] * 32)).public.raw
-            session.add(Device(id=name, public_key=key, joined_at=1.0, status="online", session=0))
+            device = Device(id=name, public_key=key, joined_at=1.0, status="online", session=0)
+            session.add(device)
+            session.flush()
+            stored_installations.add(session, device, NewInstallation(100.0 * place, "first", "ab" * 32), 300.0)
 
 
 @pytest.mark.processes
@@ -118,6 +123,15 @@ def test_lists_and_sums_hold_the_whole_fleet(fleet: WholeFleet) -> None:
     assert fleet.root.get("/api/v1/summary").json()["states"] == {"online": 5}
     line = 'bitfleet_leaf_devices{leaf="north",state="online"} 3.0'
     eventually(lambda: line in fleet.root.get("/metrics").text, "the leaf has reported its devices")
+
+
+@pytest.mark.processes
+def test_the_root_shows_the_installations_of_its_leaves(fleet: WholeFleet) -> None:
+    first = fleet.root.get("/api/v1/installations?at=150&limit=3")
+    second = fleet.root.get(following("/api/v1/installations", first.headers["Link"]))
+    listed = [f"{row['leaf']} {row['device']}" for row in first.json() + second.json()]
+    assert listed == ["east dormer", "east entrance", "north attic", "north balcony"]
+    assert [row["installed_at"] for row in fleet.root.get("/api/v1/devices/cellar/installations").json()] == [200]
 
 
 @pytest.mark.processes
