@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from bitfleet.edge.storage.files import write_public
+from bitfleet.common.files.writing import write_atomic
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.stored import from_stored
 from bitfleet.protocol.wire.installations import MAX_AGE_S, MAX_INSTALLATIONS, Cause, Installed
@@ -61,7 +61,7 @@ class InstallationLog:
         number = last.number + 1 if last else int(now) + 1  # a new log must not continue a lost one by chance
         self._entries = (*self._entries, _Entry(number, now, cause, file))[-MAX_INSTALLATIONS:]
         with suppress(OSError):  # on a full disk, it is reported from memory
-            write_public(self._path, json.dumps([asdict(entry) for entry in self._entries]).encode())
+            write_atomic(self._path, json.dumps([asdict(entry) for entry in self._entries]).encode())
 
     def since(self, number: int) -> tuple[Installed, ...]:
         """Return the entry with this number and all later ones, oldest first."""

@@ -167,7 +167,7 @@ def test_the_file_of_a_time_has_the_sha_256_in_the_record_or_is_not_written(site
     with pytest.raises(ExpectedError, match="has the own classifier of device site-0"):
         CliRunner().invoke(app, ["model", "check", str(file), "--weights", str(file)], catch_exceptions=False)
 
-    save(site.data / "ant", pictures(0, 0, 5, seed=3), "new-")
+    save(site.data / "ant", pictures(0, 0, 5, seed=3))
     site.announce(site_module.CAPABILITY, source=open_source(site.data).state(None))
     round_of(site.fleet)
     with pytest.raises(ExpectedError, match="with its own classifier, which only the device had"):

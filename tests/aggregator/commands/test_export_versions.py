@@ -100,7 +100,7 @@ def test_a_device_at_a_time_gets_the_file_that_it_ran(ladder: Ladder, http: http
         (row,) = typed("export", "--device", "a", "--at", at.isoformat())["devices"]
         assert row["file"] == f"{entry.rung}-v{entry.version}.onnx"
         assert is_written(ladder, row["file"], entry.common_sha256)
-        assert version_of(python.model("a", at=at).export("python.onnx").path.read_bytes()) == entry.version
+        assert version_of(python.model("a", at=at).export("python.onnx").read_bytes()) == entry.version
     with pytest.raises(ExpectedError, match="no model of device 'a' at that time"):
         typed("export", "--device", "a", "--at", "1971-01-01")
     first = datetime.fromtimestamp(entries[0].installed_at + 60, UTC)
