@@ -191,25 +191,19 @@ def ended_if_taught(session: JobSession, pin: Pin) -> Pin:
     return replace(pin, is_forgotten=True) if is_taught else pin
 
 
-def end_taught(session: JobSession) -> None:
-    """End the pins whose files a forgotten device has taught. Their devices then follow a wider pin, or the latest."""
+def end_taught(session: JobSession) -> int:
+    """End the pins whose files a forgotten device has taught, and count those of the job, its groups and members."""
     before = shared(session)
     after = {group: ended_if_taught(session, pin) for group, pin in before.items()}
-    has_changed = after != before
+    count = sum(after[group] != pin for group, pin in before.items())
     for pin in own_pins(session):
         if (ended := ended_if_taught(session, pin)) != pin:
             has_it = (Device.job == session.job) & (Device.own_pin == encode_pin(pin))
+            count += session.scalar(select(func.count()).where(has_it, ~Device.revoked)) or 0
             session.execute(update(Device).where(has_it).values(own_pin=encode_pin(ended)))
-            has_changed = True
-    if has_changed:
+    if count:
         store_shared(session, after)
-
-
-def count_in_force(session: JobSession) -> int:
-    """Count the pins of the job, its groups and its members that hold files."""
-    own = [encode_pin(pin) for pin in own_pins(session) if files_in([pin])]
-    members = session.scalar(select(func.count()).where(devices.belongs(session), Device.own_pin.in_(own))) or 0
-    return members + sum(bool(files_in([pin])) for pin in shared(session).values())
+    return count
 
 
 def names_with_forgotten_pin(session: JobSession) -> list[str]:

@@ -136,6 +136,7 @@ _NEWEST: Final = "SELECT {0} FROM {1} WHERE (job, version) IN (SELECT job, max(v
 _IN_USE: Final = (
     "SELECT digest FROM device_sums",
     "SELECT digest FROM quantized_backbones",
+    "SELECT DISTINCT pinned_digest FROM devices WHERE NOT revoked",
     *(_NEWEST.format(column, "models") for column in ("digest", "held_out", "confidence")),
     _NEWEST.format("digest", "exports"),
 )

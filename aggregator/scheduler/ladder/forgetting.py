@@ -101,9 +101,8 @@ def forget(session: JobSession, context: JobContext, member: Device) -> Forgotte
         session.enter(job)
         if versions.current(session).backbone:
             rungs += _withdraw_updates(session, context.fleet, member.id)
-        pins_before = pins.count_in_force(session)
         first_versions[job] = _withhold_taught(session, context.fleet, member.id)
-        ended_pins += pins_before and pins_before - pins.count_in_force(session)
+        ended_pins += pins.end_taught(session)
     entries.DEVICE_FORGOTTEN_AT.put(session, context.fleet.clock(), member.id)
     session.enter(context.name)
     trained = stored_tasks.rounds_that_merged(session, member.id, RoundCode.TRAIN, RoundCode.CALIBRATE, RoundCode.VOTE)
@@ -156,7 +155,6 @@ def _withhold_from(session: JobSession, fleet: FleetContext, first: int) -> None
     """Withhold all versions from `first` on. The newest needs a successor even if the sums are as before."""
     job = session.job or MAIN
     forgotten.add_spans(session, {forgotten.newest_version(session): first})
-    pins.end_taught(session)
     if fleet.root is None and versions.current(session).backbone:
         _solve_again(session, fleet, [job])
     if context := fleet.jobs.get(job):
@@ -226,6 +224,7 @@ def _withhold_like_leaves(context: JobContext) -> None:
     if new:
         with context.store.transaction() as session:
             _withhold_from(session, context.fleet, min(new))
+            pins.end_taught(session)
             entries.FORGOTTEN_AT_LEAVES.put(session, known | reported)
 
 
