@@ -126,8 +126,11 @@ class Hold:
         return self.pin.files.get(kept, PinnedFile(self.pin.version, ""))
 
 
-def hold_of(pin: Pin, device: DeviceState, possible: Collection[str]) -> Hold:
-    """`possible` are the pin's rungs that the job can plan for, and that the device can run."""
+def hold_of(pin: Pin, device: DeviceState, possible: Collection[str], earlier_rung: str) -> Hold:
+    """Choose among the `possible` rungs of a pin: those that the job can plan for, and that the device can run.
+
+    `earlier_rung` is the one that the device ran when the pin's versions were the newest; empty if that is not known.
+    """
     if device.fixed_rung in possible:
         return Hold(pin, (device.fixed_rung,))
     free = Hold(pin, tuple(possible), is_untimed=not device.info.costs)
@@ -135,6 +138,5 @@ def hold_of(pin: Pin, device: DeviceState, possible: Collection[str]) -> Hold:
         return free
     if held := pin.rung_of(device.pinned_digest):
         return Hold(pin, (held,) if held in possible else ())
-    if device.precision in possible and device.info.costs:
-        return Hold(pin, (device.precision,))
-    return free
+    own = earlier_rung if earlier_rung in possible else device.precision
+    return Hold(pin, (own,)) if own in possible and device.info.costs else free

@@ -19,7 +19,7 @@ from bitfleet.aggregator.models import backbone, classes, pins, quantizing, vers
 from bitfleet.aggregator.planner import capabilities, runs
 from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
 from bitfleet.aggregator.planner.judging import Outcome
-from bitfleet.aggregator.planner.pins import Hold, hold_of
+from bitfleet.aggregator.planner.pins import Hold, Pin, hold_of
 from bitfleet.aggregator.planner.rungs.choice import Menu, Others, RungSnapshot
 from bitfleet.aggregator.planner.rungs.ladder import Ladder, LadderMenu
 from bitfleet.aggregator.planner.rungs.profiles import Profiles
@@ -40,7 +40,15 @@ from bitfleet.aggregator.scheduler.ladder import (
 )
 from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, offer_of, terms_of
 from bitfleet.aggregator.scheduler.view import FleetView
-from bitfleet.aggregator.storage import columns, entries, stored_devices, stored_models, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage import (
+    columns,
+    entries,
+    stored_devices,
+    stored_installations,
+    stored_models,
+    stored_rounds,
+    stored_tasks,
+)
 from bitfleet.aggregator.storage.entries import START_TRAINING
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.stored_rounds import IS_ROUND_OF_UPDATE
@@ -287,8 +295,16 @@ def _read_holds(session: JobSession, job: Job, rows: Sequence[Device]) -> dict[s
     for row in rows:
         if pin := pins.holding(session, row):
             possible = [rung for rung in pin.files if requests.can_be_given(job, row, rung)]
-            holds[row.id] = hold_of(pin, row, possible)
+            holds[row.id] = hold_of(pin, row, possible, _earlier_rung(session, pin, row))
     return holds
+
+
+def _earlier_rung(session: JobSession, pin: Pin, row: Device) -> str:
+    """It matters only when a device is first given one of several files."""
+    if len(pin.files) == 1 or pin.rung_of(row.pinned_digest):
+        return ""
+    newest = max(file.version for file in pin.files.values())
+    return stored_installations.rung_until(session, row, newest)
 
 
 def _read_ladder_menu(

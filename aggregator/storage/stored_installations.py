@@ -84,3 +84,9 @@ def in_force(session: Session, devices: Collection[str], at: float | None) -> di
 def digests_of_version(session: Session, device: str, job: str, version: int) -> set[str]:
     """Return each `sha256` with which a device has run a version of a job."""
     return set(session.scalars(select(Installation.sha256).filter_by(device=device, job=job, version=version)))
+
+
+def rung_until(session: Session, device: Device, version: int) -> str:
+    """Return the rung of the last file that a device has run, among those up to a version. Empty if there is none."""
+    rungs = select(Installation.rung).filter_by(device=device.id, job=device.job).where(Installation.version <= version)
+    return session.scalar(rungs.order_by(Installation.number.desc()).limit(1)) or ""

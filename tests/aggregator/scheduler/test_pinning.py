@@ -1,6 +1,7 @@
 """A pinned device keeps its file while the fleet goes on, and gets the old one when its pin moves back (BF-322)."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from support.fleets.fleet import JOB as FROM_SCRATCH
@@ -18,8 +19,10 @@ from bitfleet.aggregator.planner.rungs.reasons import Code
 from bitfleet.aggregator.rounds import activity, rollback
 from bitfleet.aggregator.rounds.rollback import Restored
 from bitfleet.aggregator.scheduler import decisions, pinning
+from bitfleet.aggregator.storage import backup
 from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.progress import ignore
 from bitfleet.protocol.wire.messages import ModelOffer
 from bitfleet.protocol.wire.tasks import PINS
 
@@ -130,6 +133,36 @@ def test_a_budget_does_not_move_a_pinned_device_but_a_fixed_rung_does(ladder: La
     device_changes.set_rung(ladder.fleet.shared, "a", "W4A4")
     ladder.rest()
     assert files(ladder, "a") == [tested[2]]
+
+
+def test_a_rollback_returns_a_device_to_the_rung_that_it_had(ladder: Ladder) -> None:
+    tested = files(ladder)
+    version = version_of(ladder, "c")
+    learn(ladder)
+    ladder.budget("c", 1000)
+    ladder.rest()
+    assert ladder.runs("c") == "W8A8"
+    pin_job(ladder.fleet, version)
+    ladder.rest()
+    assert files(ladder) == tested
+
+
+def test_a_restored_backup_has_the_pins_and_their_files(ladder: Ladder, tmp_path: Path) -> None:
+    tested = files(ladder)
+    pin_job(ladder.fleet)
+    learn(ladder)
+    fleet = ladder.fleet
+    backup.back_up(fleet.folder, tmp_path / "backup.tar", ignore)
+    pin_job(fleet)
+    ladder.rest()
+    assert files(ladder) != tested
+    fleet.folder = tmp_path / "restored"
+    backup.restore(tmp_path / "backup.tar", fleet.folder, ignore)
+    fleet.restart()
+    for name in "abc":
+        ladder.wake(name)
+    ladder.rest()
+    assert files(ladder) == tested
 
 
 def test_a_devices_pin_gives_it_the_versions_rung(ladder: Ladder) -> None:
