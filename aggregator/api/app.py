@@ -20,7 +20,17 @@ from bitfleet.aggregator import ports
 from bitfleet.aggregator.api import problems
 from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.routes import devices, files, fleet, installations, leaves, members, models, open_to_all
+from bitfleet.aggregator.api.routes import (
+    devices,
+    files,
+    fleet,
+    installations,
+    leaves,
+    members,
+    models,
+    open_to_all,
+    pins,
+)
 from bitfleet.aggregator.api.routes.members import AGENTS
 from bitfleet.aggregator.roles import ANONYMOUS
 from bitfleet.aggregator.transport.certificates import SERVER, Keyring
@@ -49,6 +59,8 @@ ROUTERS: Final = (
     models.downloads,
     models.reading,
     models.writing,
+    pins.of_devices,
+    pins.of_jobs,
     members.reading,
     members.writing,
     members.downloads,

@@ -110,8 +110,8 @@ class Client:
     def put(self, path: str, body: Mapping[str, Any]) -> Any:
         return self._call("PUT", path, body)
 
-    def delete(self, path: str) -> None:
-        self._call("DELETE", path, None)
+    def delete(self, path: str) -> Any:
+        return self._call("DELETE", path, None)
 
     def join_token(self, *, uses: int = 1, ttl_s: float = 3600.0, group: str = "", note: str = "") -> str:
         return str(self.post("/tokens", {"uses": uses, "ttl_s": ttl_s, "group": group, "note": note})["token"])

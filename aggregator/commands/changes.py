@@ -46,6 +46,7 @@ from bitfleet.protocol.text import printable
 
 OWN: Final = "own"
 DevicesArgument = Annotated[list[str] | None, typer.Argument(help="Ids or names of devices.", show_default=False)]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the effect and change nothing.")]
 BudgetArguments = Annotated[
     list[str] | None,
     typer.Argument(
@@ -65,7 +66,7 @@ class Bulk:
     groups: Annotated[
         list[str] | None, typer.Option("--group", help="All devices of this group; may be given several times.")
     ] = None
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the effect and change nothing.")] = False
+    dry_run: DryRunOption = False
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Change several devices without asking.")] = False
     server: Server
 

@@ -42,6 +42,7 @@ from bitfleet.aggregator.api.views.energy import (
 from bitfleet.aggregator.api.views.explanation import alternative_table, day_totals_j, decision, rung_table
 from bitfleet.aggregator.api.views.fleet import ProblemsView
 from bitfleet.aggregator.api.views.models import gain_text, model_accuracy, model_title
+from bitfleet.aggregator.api.views.pins import describe_pin
 from bitfleet.aggregator.commands.console import (
     DeviceArgument,
     JsonOption,
@@ -143,6 +144,8 @@ def explanation(device: DeviceDetail, *, verbose: bool = False) -> RenderableTyp
     """Say what a device runs, and why. `verbose` adds the cost and accuracy of each alternative."""
     called = f" ({device.display_name})" if device.display_name else ""
     parts: list[RenderableType] = [Text(device.id, "bold") + shown(f"{called} {decision(device)}")]
+    if device.pin:
+        parts.append(shown(describe_pin(device.pin)))
     if device.revoked or not device.precision:
         return Group(*parts, *_troubles(device))
     parts += map(shown, (*device.notes, *device.doubts))

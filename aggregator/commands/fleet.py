@@ -30,12 +30,13 @@ from bitfleet.aggregator.api.views.models import (
     findings,
     gain_text,
     model_accuracy,
-    model_title,
     rung_heading,
     rung_namer,
+    running_title,
     short_accuracy,
     unused_rungs,
 )
+from bitfleet.aggregator.api.views.pins import pin_cell, pin_sentences
 from bitfleet.aggregator.api.views.rounds import round_state
 from bitfleet.aggregator.commands.console import (
     MAIN,
@@ -121,7 +122,7 @@ def status_table(status: StatusView, url: str = "", *, every: bool = False, verb
         has_applicants = any(problem.kind is Kind.APPROVAL for problem in status.problems)
         return Group(*parts, *([] if has_applicants else first_device(url)))
     lines = _pretrained(status, status.progress, verbose=verbose) if status.progress else _from_scratch(status)
-    parts += map(shown, filter(None, lines))
+    parts += map(shown, filter(None, [*lines, *pin_sentences(status.pins)]))
     if verbose:
         parts += _gains(status, every=every)
     if status.leaves:
@@ -183,7 +184,7 @@ def _from_scratch(status: StatusView) -> list[str]:
 def _pretrained(status: StatusView, progress: Progress, *, verbose: bool) -> list[str]:
     """Describe a pretrained fleet's models and its work. Some lines may be empty."""
     models = status.models
-    lines = [f"{model_title(model)}: {model_accuracy(model)}" for model in models] or ["No model yet."]
+    lines = [f"{running_title(model)}: {model_accuracy(model)}" for model in models] or ["No model yet."]
     lines += [
         f"{model.name} was fine-tuned without the pictures of {some_of(model.fine_tuned_without)}."
         for model in models
@@ -254,7 +255,13 @@ def _devices(status: StatusView, *, every: bool, verbose: bool) -> Iterator[Rend
 
 def _live_table(status: StatusView, devices: Sequence[Live]) -> Table[Live]:
     named = rung_namer(status.architecture if status.progress else None)
-    accuracies = {model.rung: short_accuracy(model.accuracy_record) for model in status.models if model.accuracy_record}
+
+    def accuracy(device: Live) -> str:
+        """A rung has several versions in use if some of them are pinned."""
+        pinned = device.pin.version if device.pin and device.pin.has_arrived else None
+        of_rung = [model for model in status.models if model.rung == device.model_precision]
+        same = [model for model in of_rung if (model.version if model.is_pinned else None) == pinned] or of_rung
+        return short_accuracy(same[0].accuracy_record) if len(same) == 1 and same[0].accuracy_record else ""
 
     def rung(device: Live) -> str:
         """A device has another rung while its fixed one is being made, or if it cannot run that."""
@@ -270,7 +277,8 @@ def _live_table(status: StatusView, devices: Sequence[Live]) -> Table[Live]:
         Column("doing", doing),
         Column("progress", lambda row: f"{row.progress:.0%}" if row.task and row.status != Status.OFFLINE else ""),
         Column(rung_heading(status.rungs), rung),
-        Column("accuracy", lambda row: accuracies.get(row.model_precision, "")),
+        Column("pin", lambda row: pin_cell(row.pin)),
+        Column("accuracy", accuracy),
         Column("J a day", planned_against_limit),
         Column("budget used", lambda row: used(row.budget_used)),
         Column("last update", lambda row: Time(row.last_update_at)),

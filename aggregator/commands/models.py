@@ -1,4 +1,4 @@
-"""Commands that list, download and roll back model versions, and name their classes."""
+"""Commands that list, download and restore model versions, and name their classes."""
 
 from pathlib import Path
 from typing import Annotated
@@ -128,19 +128,20 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def restore(
-    version: Annotated[int, typer.Argument(help=f"The version to roll back to; '{spell('model list')}' lists them.")],
+    version: Annotated[int, typer.Argument(help=f"The version to restore; '{spell('model list')}' lists them.")],
     server: Server,
     job: JobOption = MAIN,
 ) -> None:
-    """Roll back: make an older version of the model the current one.
+    """Make an older version of the model the current one, from which the fleet goes on learning.
 
     It gets a new number, and the versions in between are kept. A round that is running is aborted. A pretrained
-    fleet restores the version's layers, and fits the classifier to today's pictures.
+    fleet restores the version's layers, and fits the classifier to today's pictures. To give devices the version's own
+    file, use 'bitfleet model rollback'.
 
     [bold]bitfleet model restore 7[/bold]
     """
     answer = parse(RestoreAnswer, server.post(query(f"/models/{version}/restore", job=job)))
-    report(outcomes.restored(version, answer))
+    report(outcomes.restored(version, answer, spell("model rollback", version, "" if job == MAIN else f"--job {job}")))
 
 
 def reset(

@@ -33,6 +33,7 @@ from bitfleet.aggregator.dashboard import (
     member_actions,
     models,
     overview,
+    pin_actions,
     rounds,
 )
 from bitfleet.aggregator.dashboard.dialogs import Dialogs, dialog_routes
@@ -74,7 +75,7 @@ PAGES: Final = (
     Page("/users", "Users", "users.html", administration.read_users),
     Page("/log", "Log", "log.html", administration.read_log),
 )
-ACTIONS: Final = (*device_actions.ACTIONS, *job_actions.ACTIONS, *member_actions.ACTIONS)
+ACTIONS: Final = (*device_actions.ACTIONS, *job_actions.ACTIONS, *pin_actions.ACTIONS, *member_actions.ACTIONS)
 _NAVIGATION: Final = {page.path: page.title for page in PAGES if "{" not in page.path}
 _FAILED: Final = "failed"
 _RETRY_S: Final = 5.0

@@ -1,10 +1,10 @@
-"""The forms for one device or several: budgets, rung, group, name, quarantine, removal and log."""
+"""The forms for one device or several: budgets, rung, pin, group, name, quarantine, removal and log."""
 
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
 
 from bitfleet.aggregator.api.control import bulk, fleet_commands
 from bitfleet.aggregator.api.control.device_changes import no_longer_members, not_members
@@ -20,12 +20,16 @@ from bitfleet.aggregator.api.views.changes import (
     Selection,
     SetBudget,
     SetGroup,
+    SetPin,
     SetQuarantine,
     SetRung,
+    Unpin,
 )
 from bitfleet.aggregator.api.views.devices import DeviceDetail
 from bitfleet.aggregator.api.views.outcomes import Outcome
+from bitfleet.aggregator.api.views.pins import LATEST
 from bitfleet.aggregator.dashboard.dialogs import Field, Form, Preview, Sheet, Values
+from bitfleet.aggregator.dashboard.pin_actions import FOLLOW, parse_version, version_choices
 from bitfleet.aggregator.dashboard.rendering import Visit
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.common.number_formats import plural
@@ -117,6 +121,57 @@ def set_group(visit: Visit, targets: Sequence[str]) -> Form:
         button="Save",
         field=Field("group", "Group (optional)", known=known),
         change=lambda typed: SetGroup(action="set_group", group=typed),
+    )
+
+
+def pin(visit: Visit, targets: Sequence[str]) -> Form:
+    """One device is offered the version that it runs by number, since it may get another while the form is open."""
+    members = _members(visit, targets)
+    present = members[0].pin if len({each.pin for each in members}) == 1 else ""
+    if len(members) == 1:
+        present = present or str(_detail(visit, members[0].id).model_version)
+    running = {"": "The file that each runs now"} if len(members) > 1 else {}
+    choices = running | version_choices(visit, present) | FOLLOW
+    return _pin_form(
+        visit,
+        members,
+        title=f"Pin {_who(members)}",
+        text="A pinned device runs exactly this file, whatever its budget and its job's pin. It still sends what it"
+        " learns.",
+        button="Pin",
+        change=lambda values: SetPin(action="pin", version=parse_version(values["version"])),
+        fields=[Field("version", "Version", present, choices=choices)],
+    )
+
+
+def follow_latest(visit: Visit, targets: Sequence[str]) -> Form:
+    members = _members(visit, targets)
+    return _pin_form(
+        visit,
+        members,
+        title=f"Let {_who(members)} follow the latest version?",
+        text="This wins over the pin of a group or job, until you unpin the device.",
+        button="Follow the latest",
+        change=lambda _: SetPin(action="pin", version=LATEST),
+    )
+
+
+def unpin(visit: Visit, targets: Sequence[str]) -> Form:
+    members = _members(visit, targets)
+    return _pin_form(
+        visit,
+        members,
+        title=f"Unpin {_who(members)}?",
+        text="Without its own pin, a device follows that of its group or job, or else the latest version.",
+        button="Unpin",
+        change=lambda _: Unpin(action="unpin"),
+    )
+
+
+def _pin_form(visit: Visit, members: Sequence[DeviceSettings], **content: Any) -> Form:
+    form = _change_form(visit, members, **content)
+    return replace(
+        form, present=[*form.present, *(f"the pin of {each.id} is now {each.pin or 'not set'}" for each in members)]
     )
 
 
@@ -333,6 +388,9 @@ ACTIONS: Final = (
     set_rung,
     free_rung,
     set_group,
+    pin,
+    follow_latest,
+    unpin,
     shut_out,
     release,
     revoke,

@@ -81,10 +81,10 @@ def abort(visit: Visit, _: Sequence[str]) -> Form:
 def restore(visit: Visit, targets: Sequence[str]) -> Form:
     version = _number(targets[0][:9], int, "a version") or 0
     return Form(
-        title=f"Roll back to version {version}?",
-        text="Devices get this version under a new number. A pretrained fleet restores only its layers, and fits the"
-        " classifier to today's pictures. A running round is aborted.",
-        button="Roll back",
+        title=f"Restore version {version}?",
+        text="The fleet goes on learning from this version, under a new number. A pretrained fleet restores only its"
+        " layers, and fits the classifier to today's pictures. A running round is aborted.",
+        button="Restore",
         run=lambda _: outcomes.restored(version, model_routes.restore(visit.api, version)),
     )
 

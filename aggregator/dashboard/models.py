@@ -9,7 +9,7 @@ from typing import Final
 from bitfleet.aggregator.api.queries import Window
 from bitfleet.aggregator.api.queries.audit import EVENT_ACTIONS, Event, accuracy_by_rung, job_events
 from bitfleet.aggregator.api.queries.ladder import ladder_view
-from bitfleet.aggregator.api.queries.models import model_view, model_views, weight_bits
+from bitfleet.aggregator.api.queries.models import model_view, model_views, running_models, weight_bits
 from bitfleet.aggregator.api.queries.page import (
     RungInUse,
     accuracy_by_precision,
@@ -19,6 +19,7 @@ from bitfleet.aggregator.api.queries.page import (
     version_count,
     why_no_download,
 )
+from bitfleet.aggregator.api.queries.pins import pins_view
 from bitfleet.aggregator.api.queries.rounds import is_paused
 from bitfleet.aggregator.api.views import some_of
 from bitfleet.aggregator.api.views.models import LadderView, ModelView, PlaceView, is_unused, unused_rungs
@@ -63,6 +64,8 @@ def read_models(visit: Visit, session: JobSession) -> Variables:
         "withheld": why_no_download(session),
         "is_paused": is_paused(session),
         "can_export": bool(context.job.rungs),
+        "pins": pins_view(session, context),
+        "running": running_models(session, context, running),
         "chosen": chosen if exports else None,
         "made_from": _made_from(chosen) if chosen and chosen.coverage else "",
         "exports": exports,

@@ -90,6 +90,7 @@ _FOR_DEVICE: Final = {
     "log_of_device": "Show log",
     "set_budget": "Change budget",
     "set_training_budget": "Change training budget",
+    "unpin": "Unpin",
 }
 """The labels of the actions that problems name."""
 
@@ -117,6 +118,9 @@ class Attention:
 _ELSEWHERE: Final = {
     Kind.ROLLOUT: ("Show updates", "agents", "/agents"),
     Kind.OLD_AGENT: ("Update agents", "add_agent", "/agents"),
+    Kind.PIN_ENDED: ("Show pins", "pin_job", "/models"),
+    Kind.PIN_LACKS_CLASS: ("Show pins", "pin_job", "/models"),
+    Kind.PIN_NOT_HELD: ("Update agents", "add_agent", "/agents"),
     Kind.TOO_FEW: ("Add devices", "create_token", "/devices"),
 }
 """Problems that are fixed on another page: the label, the action that determines the role, and the page."""

@@ -28,6 +28,7 @@ from bitfleet.aggregator.api.views import (
     energy,
     installations,
     models,
+    pins,
     rounds,
     some_of,
 )
@@ -52,7 +53,7 @@ MOST_ROWS: Final = 2000
 """The most rows that a browser can draw within a second."""
 FRESH_FOR_S: Final = 30.0
 """Some things change without an event, such as a device timing out or a token expiring."""
-_ROUTES: Final = {"add_card": "create_token", "free_rung": "set_rung"}
+_ROUTES: Final = {"add_card": "create_token", "free_rung": "set_rung", "follow_latest": "pin"}
 """An action has the name of the API's route that does the same. Those without one need the role of another route."""
 
 
@@ -291,16 +292,21 @@ TEMPLATES.filters |= {
     "budget_text": devices.budget_text,
     "charge": energy.charge,
     "day_amount": energy.day_amount,
+    "describe_arrival": pins.describe_arrival,
     "describe_details": audit.describe_details,
     "describe_entry": audit.describe_entry,
+    "describe_pin": pins.describe_pin,
+    "describe_shared": pins.describe_shared,
     "device_state": devices.device_state,
     "doing": devices.doing,
     "findings": models.findings,
     "model_line": devices.model_line,
     "model_title": models.model_title,
+    "pin_sentences": pins.pin_sentences,
     "round_kind": rounds.round_kind,
     "round_state": rounds.state_of,
     "rung_namer": models.rung_namer,
+    "running_title": models.running_title,
     "short_digest": installations.short_digest,
     "training_budget_text": devices.training_budget_text,
     "used_rate": energy.used_rate,

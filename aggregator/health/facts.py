@@ -59,6 +59,7 @@ class DeviceFacts:
         only_skips_tuning: whether `retry_at` applies to fine-tuning alone.
         lacks_network: whether its agent does not know its job's network.
         has_fixed_rung: whether it exceeds its limits because an operator has fixed its rung.
+        is_pinned: the same for a pin.
     """
 
     name: str
@@ -90,6 +91,7 @@ class DeviceFacts:
     only_skips_tuning: bool = False
     lacks_network: bool = False
     has_fixed_rung: bool = False
+    is_pinned: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -405,7 +405,8 @@ def _with_limits(problem: Problem, known: FleetFacts) -> Problem:
     names = set(problem.devices)
     limits = {limit for device in known.devices if device.name in names for limit in device.exceeds or [FLEET_LIMIT]}
     fixed = [device.name for device in known.devices if device.name in names and device.has_fixed_rung]
-    remedy = limit_remedy(limits, with_fixed_rung=min(fixed, default=""))
+    is_pinned = any(device.is_pinned for device in known.devices if device.name in names)
+    remedy = limit_remedy(limits, with_fixed_rung=min(fixed, default=""), is_pinned=is_pinned)
     return replace(problem, remedy=remedy, action="set_budget" if ENERGY in limits else "")
 
 

@@ -224,9 +224,11 @@ LIMIT_REMEDIES: Final[Mapping[str, str]] = {
 """The remedy for `Kind.BUDGET`, by exceeded limit."""
 
 
-def limit_remedy(limits: Collection[str], *, with_fixed_rung: str = "") -> str:
+def limit_remedy(limits: Collection[str], *, with_fixed_rung: str = "", is_pinned: bool = False) -> str:
     """Say what helps if these limits are exceeded. `with_fixed_rung` names a device whose fixed rung is the cause."""
     sentences = [text for limit, text in LIMIT_REMEDIES.items() if limit in limits]
+    if is_pinned:
+        sentences.append("Or pin the device to a version of a cheaper rung.")
     if with_fixed_rung:
         sentences.append(f"Or let the fleet choose the rung: {spell('device rung', with_fixed_rung, 'auto')}")
     return " ".join(sentences)

@@ -243,9 +243,9 @@ def last_updates(session: JobSession, names: Collection[str]) -> dict[str, float
 
 
 def _exceeded(session: JobSession, names: Collection[str]) -> dict[str, dict[str, Any]]:
-    """Return the limits that each device exceeds, the rung that it waits for, and whether its own is fixed."""
+    """Return the limits that each device exceeds, the rung that it awaits, and whether its own is fixed or pinned."""
     rows = select(Device.id, Device.precision, columns.NEEDS, columns.WHY)
-    found: dict[str, dict[str, Any]] = {"exceeds": {}, "awaits": {}, "has_fixed_rung": {}}
+    found: dict[str, dict[str, Any]] = {"exceeds": {}, "awaits": {}, "has_fixed_rung": {}, "is_pinned": {}}
     for name, precision, needs, why in session.execute(rows.where(Device.id.in_(names))) if names else ():
         choice = DeviceChoice.view({"needs": needs or (), "why": why or {}})
         if chosen := choice.alternative(precision):
@@ -253,6 +253,7 @@ def _exceeded(session: JobSession, names: Collection[str]) -> dict[str, dict[str
         if choice.code in PREPARING:
             found["awaits"][name] = choice.why["rung"]
         found["has_fixed_rung"][name] = choice.code == Code.FIXED_EXCEEDS
+        found["is_pinned"][name] = choice.code == Code.PINNED_EXCEEDS
     return found
 
 

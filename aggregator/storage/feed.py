@@ -34,6 +34,7 @@ _OF_DEVICE: Final = (
     "display_name",
     "group",
     "installations",
+    "holds_pin",
 )
 
 

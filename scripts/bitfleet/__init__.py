@@ -16,7 +16,7 @@ from bitfleet.common.installation import is_agent_only as _is_agent_only
 from bitfleet.pickled_names import resolve_pickled_names as _resolve_pickled_names
 
 if TYPE_CHECKING:
-    from bitfleet.client import Device, Fleet, Installation, Status, connect
+    from bitfleet.client import Device, Fleet, Installation, PinResult, Status, connect
     from bitfleet.comparing import compare
     from bitfleet.errors import Error
     from bitfleet.evaluation import ClassResult, Evaluation, Prediction
@@ -57,6 +57,7 @@ __all__ = [
     "MergeRule",
     "Model",
     "NetworkResult",
+    "PinResult",
     "Prediction",
     "Results",
     "RoundInfo",
@@ -77,7 +78,7 @@ _MODULES: Final = {
     "comparing": ("local-fleet", {"compare"}),
     "results": ("local-fleet", {"ClientResult", "Results", "RoundResult", "SystemResult"}),
     "simulating": ("local-fleet", {"simulate"}),
-    "client": ("aggregator", {"Device", "Fleet", "Installation", "Status", "connect"}),
+    "client": ("aggregator", {"Device", "Fleet", "Installation", "PinResult", "Status", "connect"}),
     "errors": ("edge", {"Error"}),
     "evaluation": ("edge", {"ClassResult", "Evaluation", "Prediction"}),
     "installed": ("edge", {"DeviceModel", "device"}),

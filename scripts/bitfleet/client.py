@@ -4,14 +4,16 @@ import os
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from bitfleet.aggregator.api.client import Client, find, parse, query
+from bitfleet.aggregator.api.views.changes import ChangeAnswer
 from bitfleet.aggregator.api.views.devices import DeviceView
 from bitfleet.aggregator.api.views.fleet import StatusView
 from bitfleet.aggregator.api.views.installations import InstallationView
 from bitfleet.aggregator.api.views.models import ModelView
 from bitfleet.aggregator.commands.console import device_path
+from bitfleet.aggregator.commands.pins import PLANNING_S
 from bitfleet.aggregator.storage.state_dir import likely_state_dir
 from bitfleet.errors import Error, as_error
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
@@ -49,6 +51,19 @@ class Device:
     runs: str = ""
     fixed_rung: str = ""
     planned_j_per_day: float | None = None
+    pinned_version: int | None = None
+    pinned_by: str = ""
+    has_pinned_file: bool = False
+
+
+@dataclass(frozen=True)
+class PinResult:
+    """What a change of pins has done. It applies to `devices`, of which those in `arrived` run their file already."""
+
+    devices: tuple[str, ...]
+    arrived: tuple[str, ...]
+    summary: tuple[str, ...]
+    warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -75,6 +90,7 @@ class Fleet:
 
     def __init__(self, server: Client) -> None:
         self._server = server
+        self._patient = server.with_timeout(PLANNING_S)
 
     def status(self, job: str = "main") -> Status:
         with as_error():
@@ -111,6 +127,33 @@ class Fleet:
         """Fix a device's rung, such as `"W4A4@96"`, which wins over its budget. None lets the fleet choose again."""
         with as_error():
             self._server.put(f"{device_path(self._server, device)}/rung", {"rung": rung})
+
+    def pin(self, device: str, version: int | Literal["latest"] | None = None) -> PinResult:
+        """Hold a device at a version, by default at the file that it runs. `"latest"` follows under a pinned job."""
+        with as_error():
+            return _pin_result(self._server.put(f"{device_path(self._server, device)}/pin", {"version": version}))
+
+    def unpin(self, device: str) -> PinResult:
+        """Remove a device's own pin. It then follows that of its group or job, or the latest version."""
+        with as_error():
+            return _pin_result(self._server.delete(f"{device_path(self._server, device)}/pin"))
+
+    def pin_job(
+        self, version: int | Literal["latest"] | None = None, *, job: str = "main", group: str = ""
+    ) -> PinResult:
+        """Hold a job, or one group, at a version, by default the newest. Only a group can be given `"latest"`."""
+        with as_error():
+            return _pin_result(self._patient.put(query("/pin", job=job), {"version": version, "group": group}))
+
+    def unpin_job(self, *, job: str = "main", group: str = "") -> PinResult:
+        """Remove the pin of a job or a group, or release a rollback."""
+        with as_error():
+            return _pin_result(self._patient.delete(query("/pin", job=job, group=group)))
+
+    def roll_back(self, version: int, *, job: str = "main") -> PinResult:
+        """Give a job's devices the files of an older version, until `unpin_job`."""
+        with as_error():
+            return _pin_result(self._patient.post(query(f"/models/{version}/rollback", job=job)))
 
     def join_token(self, *, uses: int = 1, hours: float = 1.0, group: str = "") -> str:
         """Create a token that lets devices join."""
@@ -170,6 +213,19 @@ def _device(row: DeviceView) -> Device:
         runs=row.model_precision,
         fixed_rung=row.fixed_rung,
         planned_j_per_day=row.planned_j_per_day,
+        pinned_version=row.pin.version if row.pin else None,
+        pinned_by=row.pin.by if row.pin else "",
+        has_pinned_file=row.pin is not None and row.pin.has_arrived,
+    )
+
+
+def _pin_result(found: object) -> PinResult:
+    answer = parse(ChangeAnswer, found)
+    return PinResult(
+        devices=tuple(each.device for each in answer.effects),
+        arrived=tuple(each.device for each in answer.effects if each.model and each.model.has_arrived),
+        summary=tuple(answer.summary),
+        warnings=tuple(answer.warnings),
     )
 
 

@@ -1,5 +1,6 @@
-"""Applies or previews a change of budget, rung, group, quarantine or membership for devices, in one transaction."""
+"""Applies or previews a change of devices' budget, rung, pin, group, quarantine or membership, in one transaction."""
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from math import isfinite
@@ -8,6 +9,7 @@ from sqlalchemy import func, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.api.control.effects import Before, choice_of, describe_effects, effect_on, rung_namer_of
+from bitfleet.aggregator.api.control.pin_effects import with_models
 from bitfleet.aggregator.api.views import outcomes, some_of
 from bitfleet.aggregator.api.views.changes import (
     Change,
@@ -17,8 +19,10 @@ from bitfleet.aggregator.api.views.changes import (
     Revoke,
     SetBudget,
     SetGroup,
+    SetPin,
     SetQuarantine,
     SetRung,
+    Unpin,
 )
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
@@ -26,8 +30,9 @@ from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import credentials, display_names, joining
 from bitfleet.aggregator.models import exports, pins, versions
 from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.pins import LATEST, Pin, strongest_pin
 from bitfleet.aggregator.planner.round_cost import stated_training_j
-from bitfleet.aggregator.scheduler import balance, decisions, energy_ledger, quarantine
+from bitfleet.aggregator.scheduler import balance, decisions, energy_ledger, pinning, quarantine
 from bitfleet.aggregator.scheduler.ladder import forgetting, network_advice, requests
 from bitfleet.aggregator.scheduler.tasks import mark_missed
 from bitfleet.aggregator.storage import entries
@@ -52,13 +57,19 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
                 _set_budget(session, fleet, rows, change.budget)
             case SetRung():
                 _set_rung(session, fleet, rows, change.rung)
+            case SetPin() | Unpin():
+                _set_pin(session, fleet, rows, change)
             case SetGroup():
                 job = fleet.job_of_group(change.group)
                 moved = [row for row in rows if row.job != job]
                 for row in moved:
                     joining.start_afresh(row, job)
-                _choose(session, fleet, moved)
-        return answer_for(session, fleet, change, rows, _effects(session, fleet, rows, before), warnings)
+                for row in rows:
+                    row.group = change.group
+                _choose(
+                    session, fleet, sorted({*moved, *_under_other_pins(session, fleet, rows)}, key=lambda row: row.id)
+                )
+        return answer_for(session, fleet, change, rows, _effects(session, fleet, rows, before, change), warnings)
 
 
 def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnswer:
@@ -87,10 +98,10 @@ def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], c
             _offer(session, fleet, _set_budget(session, fleet, rows, change.budget))
         case SetRung():
             _offer(session, fleet, _set_rung(session, fleet, rows, change.rung))
-            for context, _ in _by_job(session, fleet, rows):
-                if context.job.chooses_together:  # the others get what is left
-                    context.has_new_scores = True
-                    context.chosen_for = None
+            _share_what_is_left(session, fleet, rows)
+        case SetPin() | Unpin():
+            _offer(session, fleet, _set_pin(session, fleet, rows, change))
+            _share_what_is_left(session, fleet, rows)
         case SetBudget():
             _set_training_budget(session, fleet, rows, change.budget)
         case SetGroup():
@@ -100,7 +111,15 @@ def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], c
                 for row in _in_batches(session, rows):
                     _change_one(session, joining.enter_job_of(session, fleet, row), row, change)
     _settle_stopped_changes(session, {row.id for row in rows}, change)
-    return _effects(session, fleet, rows, before)
+    return _effects(session, fleet, rows, before, change)
+
+
+def _share_what_is_left(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> None:
+    """Under a limit for the whole job, the other devices choose again."""
+    for context, _ in _by_job(session, fleet, rows):
+        if context.job.chooses_together:
+            context.has_new_scores = True
+            context.chosen_for = None
 
 
 def _settle_stopped_changes(session: JobSession, ids: set[str], change: Change) -> None:
@@ -128,6 +147,11 @@ def check(fleet: FleetContext, ids: Sequence[str], change: Change) -> tuple[list
             for portion in devices.by_id_in_portions(session, affected):
                 for context, members in _by_job(session, fleet, portion):
                     _rung_for(context, members, change.rung)
+    if isinstance(change, SetPin):
+        with fleet.store.reading() as session:
+            for portion in devices.by_id_in_portions(session, affected):
+                session.expunge_all()
+                _write_pins(session, fleet, portion, change)
     return affected, warnings
 
 
@@ -214,12 +238,13 @@ def _lost_limit(name: str, by_operator: Budget | None, in_force: Budget, new: Bu
 
 
 def _effects(
-    session: JobSession, fleet: FleetContext, rows: Sequence[Device], before: Sequence[Before]
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], before: Sequence[Before], change: Change
 ) -> list[Effect]:
-    return [
+    effects = [
         effect_on(session, row, earlier, rung_namer_of(fleet, row.job))
         for row, earlier in zip(rows, before, strict=True)
     ]
+    return with_models(session, fleet, rows, effects) if isinstance(change, SetPin | Unpin) else effects
 
 
 def answer_for(
@@ -251,7 +276,8 @@ def _by_job(
 def _warnings(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: Change) -> list[str]:
     """Warn of what a change does to whole jobs. Call this before it is made."""
     losses = _losses(session, fleet, [row.id for row in rows]) if change.action == "forget" else ()
-    return [*losses, *_shortages(session, fleet, rows, change)]
+    left = _pins_left_behind(session, fleet, rows, change.group) if isinstance(change, SetGroup) else ()
+    return [*losses, *left, *_shortages(session, fleet, rows, change)]
 
 
 def _losses(session: JobSession, fleet: FleetContext, ids: Sequence[str]) -> Iterator[str]:
@@ -265,6 +291,10 @@ def _losses(session: JobSession, fleet: FleetContext, ids: Sequence[str]) -> Ite
         who = "it" if len(ids) == 1 else "they"
         is_from_scratch = not versions.current(session).backbone
         losses = outcomes.forgetting_losses(rungs, max(first, 1), who=who, is_from_scratch=is_from_scratch)
+        if ended := sorted({file.version for file in pins.all_files(session) if file.version >= first}):
+            losses.append(
+                f"The pins to version {some_of(list(map(str, ended)))} end, and their devices get other ones."
+            )
         if forgetting.waits_for_resume(session):
             losses.append(outcomes.FORGETTING_WAITS)
         yield from (f"Job {name}: {loss}" if len(fleet.jobs) > 1 else loss for loss in losses)
@@ -284,6 +314,19 @@ def _shortages(session: JobSession, fleet: FleetContext, rows: Sequence[Device],
         needed = context.job.min_devices
         if left < needed:
             yield f"This leaves job {context.name} with {plural(left, 'device')}, and a round needs {needed}."
+
+
+def _pins_left_behind(session: JobSession, fleet: FleetContext, rows: Sequence[Device], group: str) -> Iterator[str]:
+    """Warn of the pins that devices lose with their group or their job."""
+    leaving = defaultdict[int | None, list[str]](list)
+    for context, members in _by_job(session, fleet, [row for row in rows if row.pinned_version is not None]):
+        stays_in_job = context.name == fleet.job_of_group(group)
+        for row in members:
+            afterwards = strongest_pin(row.pin, group, pins.shared(session)) if stays_in_job else None
+            if afterwards is None or afterwards[1] != pins.holding(session, row):
+                leaving[row.pinned_version].append(row.id)
+    for version, names in leaving.items():
+        yield f"{some_of(names)} {'loses its' if len(names) == 1 else 'lose their'} pin to version {version}."
 
 
 def _choose(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> list[Device]:
@@ -332,6 +375,29 @@ def _rung_for(context: JobContext, rows: Sequence[Device], typed: str | None) ->
     return str(rung)
 
 
+def _set_pin(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: SetPin | Unpin) -> list[Device]:
+    _write_pins(session, fleet, rows, change)
+    return _choose(session, fleet, rows)
+
+
+def _write_pins(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: SetPin | Unpin) -> None:
+    """Raises CommandRefused unless each device can run its version."""
+    for context, members in _by_job(session, fleet, rows):
+        by_file = {row.model_digest: row for row in members}
+        wanted = {digest: _pin_for(session, context, row, change) for digest, row in by_file.items()}
+        for row in members:
+            pinning.set_own(context, row, wanted[row.model_digest])
+
+
+def _pin_for(session: JobSession, context: JobContext, row: Device, change: SetPin | Unpin) -> Pin | None:
+    match change:
+        case SetPin(version=int(version)):
+            return pins.for_device(session, context, version)
+        case SetPin(version=None):
+            return pins.of_running_file(session, context, row)
+    return LATEST if isinstance(change, SetPin) else None
+
+
 def _offer(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> None:
     for row in _in_batches(session, rows):
         exports.offer_model(session, joining.enter_job_of(session, fleet, row), row)
@@ -341,9 +407,12 @@ def _set_group(session: JobSession, fleet: FleetContext, rows: Sequence[Device],
     for row in rows:
         row.group = group
     joining.welcome(session, fleet, [row for row in rows if joining.place(session, fleet, row)])
+    _offer(session, fleet, _choose(session, fleet, _under_other_pins(session, fleet, rows)))
+
+
+def _under_other_pins(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> list[Device]:
     by_job = _by_job(session, fleet, rows)
-    repinned = [row for _, members in by_job for row in members if pins.is_outdated(session, row)]
-    _offer(session, fleet, _choose(session, fleet, repinned))
+    return [row for _, members in by_job for row in members if pins.is_outdated(session, row)]
 
 
 def _change_one(session: JobSession, context: JobContext, row: Device, change: Change) -> None:

@@ -2,13 +2,17 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from sqlalchemy import select
 
+from bitfleet.aggregator.api.queries.pins import device_pin
 from bitfleet.aggregator.api.views import some_of
-from bitfleet.aggregator.api.views.changes import Change, ChangeAnswer, Choice, Effect, Revoke
+from bitfleet.aggregator.api.views.changes import Change, ChangeAnswer, Choice, Effect, Revoke, SetPin, Unpin
+from bitfleet.aggregator.api.views.pins import ModelEffect
 from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.health.pins import describe_lack, describe_old_agents
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
@@ -59,7 +63,7 @@ class Before(NamedTuple):
 def effect_on(session: JobSession, device: Device, before: Before, named: RungNamer) -> Effect:
     """The effect on a device whose row has been changed."""
     choice = device.choice
-    fixed = choice.alternative(device.fixed_rung)
+    fixed = choice.alternative(device.precision if device.pinned_digest else device.fixed_rung)
     awaited = choice.alternative(choice.why["rung"]) if choice.code in {Code.AWAITS, Code.AWAITS_FIXED} else None
     day = budgets.day_at(device, awaited) if awaited else budgets.planned_day(device)
     better = None if fixed or awaited else _next_better(device)
@@ -83,6 +87,7 @@ def effect_on(session: JobSession, device: Device, before: Before, named: RungNa
         closer_rung=choice.why["rung"] if choice.code == Code.AWAITS_CLOSER else "",
         fixed=_choice(session, device, fixed) if fixed else None,
         fixed_exceeds=[each for each in fixed.exceeds if not _is_paced(device, each)] if fixed else [],
+        pin=device_pin(session, device),
         pictures_per_day=round(day.pictures) if day else 0,
         idle_wh_per_day=budgets.idle_j(device) / J_PER_WH if knows_board else None,
         is_below_idle=budgets.is_below_idle(device),
@@ -157,12 +162,15 @@ def describe_effects(change: Change, effects: list[Effect], fleet: FleetContext 
     """The effects, and sentences about them; devices with the same outcome share a sentence."""
     if change.action in PARTICIPATION:
         return ChangeAnswer(effects=effects, summary=list(_participation(change, effects)))
+    if isinstance(change, SetPin | Unpin):
+        return describe_pin_effects(effects)
     if change.action == "set_training_budget":
         return ChangeAnswer(effects=effects, warnings=list(_removals(effects)))
     summary = []
     for same in _grouped(effects, _transition):
         named = _rung_namer_for(fleet, same)
         summary.append(f"{_names(same)}: {' '.join(_outcome(same, named))}")
+    summary += _holds(effects)
     return ChangeAnswer(effects=effects, summary=summary, warnings=[*_removals(effects), *_warnings(effects)])
 
 
@@ -272,8 +280,7 @@ def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
             f"Idle power alone exceeds the budget of {_names(idling)}, with about {idle_wh} Wh a day. No model can"
             " change that: let the board sleep between pictures with --sleep."
         )
-    for same in _grouped((each for each in effects if each.fixed_exceeds), lambda each: tuple(each.fixed_exceeds)):
-        yield reasons.fixed_rung_exceeds(_names(same), same[0].fixed_exceeds)
+    yield from _excesses(effects)
     short = [each for each in effects if each.needs_j_per_day and not each.is_below_idle]
     for same in _grouped(short, lambda each: each.fits_answers):
         yield " ".join(_too_small(same))
@@ -282,6 +289,12 @@ def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
         yield f"This budget costs {_names(losing)} much accuracy:{example} {losing[0].loss}."
     if harmed := [each for each in effects if not each.loss and _loss(each.before, each.after) > LARGE_LOSS]:
         yield f"Accuracy falls by more than {100 * LARGE_LOSS:.0f} points on {_names(harmed)}."
+
+
+def _excesses(effects: Sequence[Effect]) -> Iterator[str]:
+    exceeding = (each for each in effects if each.fixed_exceeds)
+    for same in _grouped(exceeding, lambda each: (_is_pinned(each), *each.fixed_exceeds)):
+        yield reasons.fixed_rung_exceeds(_names(same), same[0].fixed_exceeds, is_pinned=_is_pinned(same[0]))
 
 
 def _too_small(same: Sequence[Effect]) -> Iterator[str]:
@@ -319,3 +332,46 @@ def _range(choices: Iterable[Choice | None]) -> str:
 
 def _between(values: Sequence[float]) -> str:
     return "–".join(dict.fromkeys((figure(min(values)), figure(max(values)))))
+
+
+# --- sentences about pins ---
+
+
+def describe_pin_effects(effects: list[Effect]) -> ChangeAnswer:
+    """The accuracy of a `Choice` is that of its rung's newest version, so these sentences do without it."""
+    by_model = defaultdict[ModelEffect, list[Effect]](list)
+    for effect in effects:
+        if effect.model:
+            by_model[replace(effect.model, lacking=tuple(effect.model.lacking), has_arrived=False)].append(effect)
+    summary = [f"{_names(same)}: {_next_model(model)}." for model, same in by_model.items()]
+    warnings = list(_excesses(effects))
+    lacks = {(model.gets, tuple(model.lacking)) for model in by_model if model.lacking}
+    warnings += [f"Version {version} {describe_lack(classes)}." for version, classes in sorted(lacks)]
+    if too_old := [each.device for each in effects if each.pin and each.pin.is_agent_too_old]:
+        warnings.append(f"{describe_old_agents(too_old)}.")
+    if stuck := [each for each in effects if _is_pinned(each) and each.model and each.model.gets is None]:
+        warnings.append(f"The pin has no file for {_names(stuck)}, so no new model arrives there.")
+    return ChangeAnswer(effects=effects, summary=summary, warnings=warnings)
+
+
+def _holds(effects: Sequence[Effect]) -> Iterator[str]:
+    """Say why another change leaves these devices with their model."""
+    for same in _grouped(filter(_is_pinned, effects), _pinned_version):
+        yield f"A pin holds {_names(same)} at version {_pinned_version(same[0])}."
+
+
+def _pinned_version(effect: Effect) -> int | None:
+    return effect.pin.version if effect.pin else None
+
+
+def _is_pinned(effect: Effect) -> bool:
+    return _pinned_version(effect) is not None
+
+
+def _next_model(model: ModelEffect) -> str:
+    if model.gets is None:
+        return "no file yet"
+    change = f"version {model.gets}" if model.runs is None else f"version {model.runs} → {model.gets}"
+    if model.runs == model.gets:
+        change = f"still version {model.gets}"
+    return f"{change}, {model.rung}" + (f", accuracy {model.accuracy}" if model.accuracy else "")

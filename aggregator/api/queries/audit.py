@@ -80,12 +80,14 @@ DEVICES: Final = "devices"
 AGENTS: Final = "agents"
 SETTINGS: Final = "settings"
 ROLLBACKS: Final = "rollbacks"
+PINS: Final = "pins"
 EVENT_ACTIONS: Final = {
     BUDGETS: ("set_budget", "set_training_budget", "set_rung"),
     DEVICES: ("revoke", "forget", "shut_out", "release", "set_group"),
     AGENTS: ("add_agent", "stop_agent", "resume_agent"),
     SETTINGS: ("change_settings", "name_classes", "change_class", "pause", "resume", "accept_fall", "accept_labels"),
-    ROLLBACKS: ("go_back", "reset_model", "reset_rung", "undo_fall", "restore_backup"),
+    PINS: ("pin", "unpin", "pin_job", "unpin_job"),
+    ROLLBACKS: ("roll_back", "go_back", "reset_model", "reset_rung", "undo_fall", "restore_backup"),
 }
 """Actions of the audit log, by kind of change."""
 KINDS: Final = {action: kind for kind, some in EVENT_ACTIONS.items() for action in some}
@@ -147,7 +149,7 @@ def command_events(session: JobSession, wanted: Collection[str], device: str = "
     for entry in entries:
         kind = KINDS[entry.action]
         action = entry.action
-        if kind in {BUDGETS, DEVICES}:
+        if kind in {BUDGETS, DEVICES} or action in {"pin", "unpin"}:
             # A new group may have taken the devices out of this job.
             concerns = bool(device) or action == "set_group" or not elsewhere.issuperset(entry_objects(entry))
         else:
@@ -180,7 +182,7 @@ def _together(
 
 
 def _rolled_back(session: JobSession) -> Iterator[Event]:
-    """Yield automatic rollbacks. An operator's rollback is also a round, but it comes from the audit log."""
+    """Yield automatic rollbacks. An operator's restore is also a round, but it comes from the audit log."""
     automatic = (Round.state == RoundState.ROLLED_BACK) & (Round.ending != Ending.RESTORED_BY_OPERATOR)
     rows = select(Round.number, func.coalesce(Round.closed_at, Round.opened_at), Round.note).where(automatic)
     for number, at, note in session.execute(rows.order_by(Round.number.desc()).limit(MOST)):

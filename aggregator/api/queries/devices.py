@@ -13,6 +13,7 @@ from bitfleet.aggregator.api.queries import ALL, Page, Window, page_of, view
 from bitfleet.aggregator.api.queries.energy import spent_in_a_day_mj
 from bitfleet.aggregator.api.queries.members import device_agent_view
 from bitfleet.aggregator.api.queries.models import accuracy_on, device_gain, model_on
+from bitfleet.aggregator.api.queries.pins import device_pin
 from bitfleet.aggregator.api.queries.rounds import update_bytes
 from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView, Live, Quarantine, Receipt
 from bitfleet.aggregator.api.views.energy import DayView, PartView, RungDayView
@@ -252,6 +253,7 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
             "planned_j_per_day": budgets.planned_j(row),
             "used_j_per_day": used_j.get(row.id),
             "day_limit_j": budgets.day_limit_j(row),
+            "pin": device_pin(session, row),
         }
     return found
 
@@ -283,11 +285,13 @@ def _is_forgotten(session: JobSession, row: Device) -> bool:
 
 
 def _notes(row: Device, named: RungNamer) -> list[str]:
-    """Advise on a fixed rung as the list of problems does."""
+    """Advise on a fixed rung or a pin as the list of problems does."""
     notes = advice.clauses(row, named)
     fixed = row.choice.alternative(row.precision)
     if fixed and row.choice.code == Code.FIXED_EXCEEDS:
         notes.append(limit_remedy(fixed.exceeds, with_fixed_rung=row.id))
+    if fixed and row.choice.code == Code.PINNED_EXCEEDS:
+        notes.append(limit_remedy(fixed.exceeds, is_pinned=True))
     return notes
 
 

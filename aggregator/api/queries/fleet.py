@@ -10,6 +10,7 @@ from bitfleet.aggregator import health, rounds
 from bitfleet.aggregator.api.queries.devices import device_counts, live_views
 from bitfleet.aggregator.api.queries.energy import energy_totals
 from bitfleet.aggregator.api.queries.models import evaluation_view, fleet_gain, newest_version, running_models
+from bitfleet.aggregator.api.queries.pins import pins_view
 from bitfleet.aggregator.api.queries.progress import progress_view
 from bitfleet.aggregator.api.queries.rounds import round_controls, update_bytes
 from bitfleet.aggregator.api.views.energy import EnergyTotal
@@ -103,6 +104,7 @@ def status_view(
         gain=fleet_gain(session, context),
         unchecked_labels=labels.describe_unchecked(context),
         models=running_models(session, context, running),
+        pins=pins_view(session, context),
         progress=work,
         controls=round_controls(session, context),
     )
@@ -155,6 +157,7 @@ def job_view(context: JobContext) -> JobView:
     network = context.job.strategy.pretrained_network
     with context.store.reading() as session:
         current = newest_round(session)
+        pin = pins_view(session, context).of_job
         return JobView(
             name=context.name,
             architecture=context.job.architecture,
@@ -166,6 +169,7 @@ def job_view(context: JobContext) -> JobView:
             state=current.state if current else "",
             ending=current.ending if current else "",
             paused=session.get(Pause, ()) is not None,
+            pinned_version=pin.version if pin else None,
         )
 
 

@@ -8,6 +8,8 @@ from sqlalchemy import ColumnElement, func, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.api.queries import ALL, Page, Window, page_of, rung_namer_at, view
+from bitfleet.aggregator.api.queries.pins import owners_by_version
+from bitfleet.aggregator.api.views.changes import RestoreAnswer
 from bitfleet.aggregator.api.views.models import (
     AccuracyView,
     ClassAccuracyView,
@@ -23,14 +25,15 @@ from bitfleet.aggregator.api.views.models import (
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.model_states import Deployed
-from bitfleet.aggregator.models import backbone, classes, deployed, evaluation, forgotten, versions
+from bitfleet.aggregator.models import backbone, classes, deployed, evaluation, exports, forgotten, pins, versions
 from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.models.evaluation import Evaluation, fine_tuned_without
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds.kinds import masked_solve
-from bitfleet.aggregator.rounds.rollback import why_not_restorable
+from bitfleet.aggregator.rounds.rollback import Restored, what_was_restored, why_not_restorable
 from bitfleet.aggregator.storage import stored_models, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Device, Export, Model
+from bitfleet.aggregator.storage.tables import Device, Export, Model, Pause, Round
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol.classifier.accuracy import APPLIES_TO, Claim
 from bitfleet.protocol.classifier.gain import Gain, Verdict
@@ -104,6 +107,8 @@ def _model(session: JobSession, context: JobContext, row: Model, evaluated: Eval
         row,
         is_current=is_current,
         can_restore=is_kept and not is_current and not why_not_restorable(session, row),
+        can_pin=bool(files) and not pins.why_not_pinnable(session, context.fleet.blobs, row),
+        pinned_by=session.once(owners_by_version).get(row.version, []),
         rung=row.lower_rung,
         steps_digest=_steps_digest(session, row) if is_current else "",
         is_withheld=forgotten.is_withheld(session, row),
@@ -126,6 +131,30 @@ def _current_versions(session: JobSession) -> set[int | None]:
     return {versions.exported(session)}
 
 
+def restore_answer(session: JobSession, context: JobContext, number: int) -> RestoreAnswer:
+    """Describe the version that a restore has just made, and how far it has come."""
+    before = session.get(Round, number - 1)
+    made = session.get_one(Model, number)
+    restored = what_was_restored(session, number)
+    digests = [file.digest for file in exports.of_version(session, number)] if made.released else []
+    counts = select(func.count(), func.count().filter(Device.model_digest.in_(digests)))
+    following = counts.where(devices.belongs(session), Device.pinned_version.is_(None))
+    if made.backbone:
+        following = following.where(Device.precision.in_(made.precisions))
+    followers, arrived = session.execute(following).one()
+    return RestoreAnswer(
+        round=number,
+        aborted=number - 1 if before is not None and before.ending == Ending.ABORTED_FOR_RESTORE else 0,
+        is_solved=bool(made.backbone),
+        is_pending=restored is Restored.LAYERS,
+        is_unchanged=restored is Restored.NOTHING,
+        is_paused=session.get(Pause, ()) is not None,
+        devices=followers,
+        arrived=arrived,
+        pinned=sum(each.devices for each in pins.arrivals(session, context)),
+    )
+
+
 def newest_version(session: JobSession) -> int:
     return session.scalar(select(func.max(Model.version)).where(Model.of_job(session), Model.released)) or 0
 
@@ -138,17 +167,19 @@ def weight_bits(precision: str) -> int:
 
 
 def running_models(session: JobSession, context: JobContext, running: Sequence[Deployed]) -> list[RunningModel]:
-    """Describe the most common version of each rung. Empty if the job trains from scratch."""
-    by_rung = dict[str, RunningModel]()
+    """Describe each pinned version, and the most common other one of each rung. Empty for a job from scratch."""
+    pinned = session.once(owners_by_version)
+    by_rung = dict[tuple[str, int | None], RunningModel]()
     for file in running:
         row = session.get(Model, file.version)
-        if file.precision in by_rung:
-            by_rung[file.precision].devices += file.devices
+        key = file.precision, file.version if file.version in pinned else None
+        if key in by_rung:
+            by_rung[key].devices += file.devices
         elif row is not None and row.held_out:
             name = model_name(file.precision, context.job.network)
             if row.version < credit.last_move(session):
                 name = "The previous network"
-            by_rung[file.precision] = RunningModel(
+            by_rung[key] = RunningModel(
                 name=name,
                 rung=file.precision,
                 version=row.version,
@@ -156,6 +187,7 @@ def running_models(session: JobSession, context: JobContext, running: Sequence[D
                 devices=file.devices,
                 accuracy_record=evaluation.accuracy_of(session, context, row),
                 fine_tuned_without=fine_tuned_without(session, row),
+                is_pinned=file.version in pinned,
             )
     return list(by_rung.values())
 

@@ -18,10 +18,12 @@ from bitfleet.aggregator.api.queries.models import LISTED, weight_bits
 from bitfleet.aggregator.api.views.devices import DeviceView
 from bitfleet.aggregator.api.views.energy import AccountView, EnergyTotal
 from bitfleet.aggregator.api.views.models import LadderView, RungView
+from bitfleet.aggregator.api.views.pins import LATEST
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import evaluation, forgotten, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.pins import Pin, decode_pin
 from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.feed import Feed
@@ -58,6 +60,7 @@ class DeviceSettings:
     budget: str
     training_budget: str
     rung: str
+    pin: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +103,7 @@ def display_names(session: JobSession, ids: Sequence[str]) -> dict[str, str]:
 def device_settings(session: JobSession, fleet: FleetContext, ids: Sequence[str]) -> list[DeviceSettings]:
     """This reads only a few columns, since a form may be for ten thousand devices. Unknown ids are left out."""
     rows = select(Device.id, Device.revoked, Device.quarantined, Device.group, Device.budget)
-    rows = rows.add_columns(Device.fixed_rung, Device.job, Device.public_key).order_by(Device.id)
+    rows = rows.add_columns(Device.fixed_rung, Device.own_pin, Device.job, Device.public_key).order_by(Device.id)
     if len(ids) <= devices.PORTION:
         rows = rows.where(Device.id.in_(ids))
     wanted = set(ids)
@@ -115,10 +118,15 @@ def device_settings(session: JobSession, fleet: FleetContext, ids: Sequence[str]
             budget=row.budget,
             training_budget=str(Budget(joules=training_j[row.id])) if row.id in training_j else "",
             rung=row.fixed_rung and fleet.jobs[row.job].job.rung_name(row.fixed_rung),
+            pin=row.own_pin and _typed(decode_pin(row.own_pin)),
         )
         for row in session.execute(rows)
         if row.id in wanted
     ]
+
+
+def _typed(pin: Pin) -> str:
+    return LATEST if pin.version is None else str(pin.version)
 
 
 def pace_of(session: JobSession, device: str) -> Pace | None:

@@ -130,7 +130,7 @@ def limit_warnings(session: JobSession) -> dict[str, str]:
     found = {}
     for row in devices.members(session):
         chosen = row.choice.alternative(row.precision)
-        if row.choice.code == Code.FIXED_EXCEEDS:
+        if row.choice.code in {Code.FIXED_EXCEEDS, Code.PINNED_EXCEEDS}:
             continue
         if row.choice.code == Code.AWAITS_FIXED:
             found[row.id] = f"its file is not ready yet: {row.reason}"

@@ -163,7 +163,7 @@ def set_group(api: ApiDep, name: DeviceName, body: GroupRequest) -> None:
 
 @in_bulk.post("/bulk/change", responses=MISSING)
 def change_devices(api: ApiDep, request: Request, body: ChangeRequest) -> ChangeAnswer:
-    """Change the budget, rung, group or quarantine of several devices, or preview the effect."""
+    """Change the budget, rung, pin, group or quarantine of several devices, or preview the effect."""
     return _run_everywhere(api, request, body, body.change)
 
 

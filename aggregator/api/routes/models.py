@@ -1,4 +1,4 @@
-"""The routes for models: their versions, the ladder, classes, rollbacks and exports."""
+"""The routes for models: their versions, the ladder, classes, restoring and exports."""
 
 from http import HTTPStatus
 from typing import Annotated
@@ -13,7 +13,7 @@ from bitfleet.aggregator.api.control.fleet_commands import accept_fall, accept_l
 from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.queries.export import ExportPlan, export_plan, rung_file
 from bitfleet.aggregator.api.queries.ladder import ladder_view
-from bitfleet.aggregator.api.queries.models import classes_view, model_view, model_views
+from bitfleet.aggregator.api.queries.models import classes_view, model_view, model_views, restore_answer
 from bitfleet.aggregator.api.queries.rounds import learning_points
 from bitfleet.aggregator.api.routes import (
     MISSING,
@@ -43,10 +43,8 @@ from bitfleet.aggregator.health import accuracy
 from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.aggregator.models import classes as fleet_classes
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.roles import ANONYMOUS
 from bitfleet.aggregator.scheduler.ladder import activity, requests
-from bitfleet.aggregator.storage.tables import Model, Round
 from bitfleet.export.card import card
 from bitfleet.protocol.model.architecture import network_table
 from bitfleet.protocol.model.precision import FP32
@@ -103,15 +101,7 @@ def restore(api: JobApiDep, version: Number) -> RestoreAnswer:
     """Make an older version of the model the current one; a round that is running is aborted."""
     number = api.job_command(fleet_commands.go_back, version)
     with api.context.store.reading() as session:
-        before = session.get(Round, number - 1)
-        restored = session.get_one(Model, number)
-    aborted = before is not None and before.ending == Ending.ABORTED_FOR_RESTORE
-    return RestoreAnswer(
-        round=number,
-        aborted=number - 1 if aborted else 0,
-        is_solved=bool(restored.backbone),
-        is_pending=not restored.released,
-    )
+        return restore_answer(session, api.context, number)
 
 
 @writing.post("/models/reset", name="reset_model", responses=MISSING)

@@ -7,6 +7,7 @@ from pydantic.dataclasses import dataclass
 
 from bitfleet.aggregator.api.views import View
 from bitfleet.aggregator.api.views.members import Label
+from bitfleet.aggregator.api.views.pins import DevicePin, ModelEffect, SharedPin, Version
 from bitfleet.protocol.costs.budget import IN_WATT_HOURS, MAINS_J_PER_DAY, Budget
 
 WattHours = Annotated[str, Field(pattern=IN_WATT_HOURS)]
@@ -64,6 +65,7 @@ class ForgottenView(View):
         default=None, description="the versions from this one to the newest are withheld; null if it has taught none"
     )
     waits_for_resume: bool = Field(default=False, description="rounds are paused, so those versions get no successor")
+    ended_pins: int = Field(default=0, description="how many pins to those versions have ended")
 
 
 # --- several devices ---
@@ -112,6 +114,19 @@ class SetRung(_Change):
         return self.rung is None or self.rung.strip().lower() == "auto"
 
 
+class SetPin(_Change):
+    """Hold devices at a version. With 'latest', they follow the newest one under a pinned group or job."""
+
+    action: Literal["pin"]
+    version: Version | None = Field(default=None, description="null for the file that each runs now")
+
+
+class Unpin(_Change):
+    """Remove the devices' own pins."""
+
+    action: Literal["unpin"]
+
+
 class SetGroup(_Change):
     """Move devices into a group, and so to its job; empty for no group."""
 
@@ -138,13 +153,15 @@ class Revoke(_Change):
     action: Literal["revoke", "forget"]
 
 
-Change = SetBudget | SetRung | SetGroup | SetQuarantine | Release | Revoke
+Change = SetBudget | SetRung | SetPin | Unpin | SetGroup | SetQuarantine | Release | Revoke
 
 
 class ChangeRequest(Selection):
     """One change to several devices."""
 
-    change: Annotated[SetBudget | SetRung | SetGroup | SetQuarantine | Release, Field(discriminator="action")]
+    change: Annotated[
+        SetBudget | SetRung | SetPin | Unpin | SetGroup | SetQuarantine | Release, Field(discriminator="action")
+    ]
 
 
 class RevokeRequest(Selection):
@@ -190,8 +207,10 @@ class Effect:
     is_waiting_measured: bool = Field(default=False, description="false while that is predicted from its board")
     awaited: Choice | None = Field(default=None, description="a rung that fits, but that has to be measured first")
     closer_rung: str = Field(default="", description="the same for the closest rung, if none fits")
-    fixed: Choice | None = Field(default=None, description="the rung that an operator has fixed, if any")
+    fixed: Choice | None = Field(default=None, description="the rung that an operator has fixed or pinned, if any")
     fixed_exceeds: list[str] = Field(default=[], description="the limits that this rung exceeds")
+    pin: DevicePin | None = Field(default=None, description="the pin that applies afterwards")
+    model: ModelEffect | None = Field(default=None, description="only for a change of pins")
     pictures_per_day: int | None = Field(default=None, description="how many inferences are planned")
     idle_wh_per_day: float | None = Field(default=None, description="modelled; only if the budget is in watt-hours")
     is_below_idle: bool = Field(default=False, description="whether idle power alone exceeds the budget")
@@ -214,6 +233,13 @@ class ChangeAnswer(View):
 # --- rounds and models ---
 
 
+class JobPinAnswer(ChangeAnswer):
+    """What changing the pin of a job or a group did, or would do."""
+
+    group: str = Field(description="empty for the whole job")
+    pin: SharedPin | None = Field(description="null if it is unpinned")
+
+
 class RoundAnswer(View):
     """The round that a command affected."""
 
@@ -223,10 +249,15 @@ class RoundAnswer(View):
 
 
 class RestoreAnswer(RoundAnswer):
-    """The round that records a rollback."""
+    """The round that records a restored version."""
 
     is_solved: bool = Field(default=False, description="only layers are restored; the classifier has today's pictures")
     is_pending: bool = Field(default=False, description="devices get those layers once they have sent sums for them")
+    is_unchanged: bool = Field(default=False, description="the job had that model already, so no device changes")
+    is_paused: bool = Field(default=False, description="pending layers also wait until rounds are resumed")
+    devices: int = Field(default=0, description="how many devices follow the latest version of its rung")
+    arrived: int = Field(default=0, description="how many of them run the restored version already")
+    pinned: int = Field(default=0, description="how many devices of the job keep their pinned version")
 
 
 class ResetAnswer(View):

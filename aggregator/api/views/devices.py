@@ -10,6 +10,7 @@ from bitfleet.aggregator.api.views import Column, State, Table, Time, View
 from bitfleet.aggregator.api.views.energy import DayView, day_amount, day_figure
 from bitfleet.aggregator.api.views.members import DeviceAgentView
 from bitfleet.aggregator.api.views.models import GainView, RunningModel, model_title, rung_heading, rung_namer
+from bitfleet.aggregator.api.views.pins import DevicePin, pin_cell
 from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.problems import Cause, Exclusion
 from bitfleet.common.number_formats import size, span
@@ -68,6 +69,7 @@ class DeviceStatus(View):
     used_j_per_day: float | None = Field(default=None, description="the same by its account; null while unknown")
     day_limit_j: float | None = Field(default=None, description="what both may amount to; null on mains power")
     fixed_rung: str = Field(default="", description="set by an operator; empty if the fleet chooses")
+    pin: DevicePin | None = Field(default=None, description="its own, or that of its group or job; null for none")
 
 
 class DeviceView(DeviceStatus):
@@ -184,6 +186,7 @@ def device_table(devices: Sequence[DeviceView]) -> Table[DeviceView]:
             rung_heading(devices and devices[0].architecture), lambda row: running(row, rung_namer(row.architecture))
         ),
         Column("model", _version, is_number=True),
+        Column("pin", lambda row: pin_cell(row.pin)),
         Column("pictures", lambda row: str(row.samples), is_number=True),
         Column("budget J/day", _budget_cell, is_number=True),
         Column("group", lambda row: row.group),

@@ -10,6 +10,7 @@ from bitfleet.aggregator.api.views.devices import Live
 from bitfleet.aggregator.api.views.energy import EnergyTotal
 from bitfleet.aggregator.api.views.members import DEVICE, Label
 from bitfleet.aggregator.api.views.models import EvaluationView, GainView, RunningModel
+from bitfleet.aggregator.api.views.pins import PinsView
 from bitfleet.aggregator.api.views.rounds import round_state
 from bitfleet.aggregator.model_states import Deployed, RungActivity
 from bitfleet.aggregator.problems import Headline, Problem
@@ -134,6 +135,7 @@ class JobView(View):
     state: str = Field(description="of that round; empty before the first")
     ending: str = Field(default="", description="why that round made no version, such as paused; empty otherwise")
     paused: bool
+    pinned_version: int | None = Field(default=None, description="of the job's own pin; null if it follows the latest")
 
 
 def job_table(jobs: Sequence[JobView]) -> Table[JobView]:
@@ -144,6 +146,7 @@ def job_table(jobs: Sequence[JobView]) -> Table[JobView]:
         Column("devices", lambda row: str(row.devices), is_number=True),
         Column("round", lambda row: str(row.round), is_number=True),
         Column("state", lambda row: "paused" if row.paused else round_state(row.state, row.ending)),
+        Column("pinned to", lambda row: "" if row.pinned_version is None else f"version {row.pinned_version}"),
     ]
     return Table(columns, jobs)
 
@@ -220,7 +223,10 @@ class StatusView(View):
         default=None, description="of the newest version that devices have evaluated; null if none"
     )
     gain: GainView | None = Field(default=None, description="of the whole fleet; null until devices have measured it")
-    models: list[RunningModel] = Field(default=[], description="one for each rung in use; empty without a ladder")
+    models: list[RunningModel] = Field(
+        default=[], description="each rung and pinned version in use; empty without a ladder"
+    )
+    pins: PinsView = Field(default_factory=PinsView)
     progress: Progress | None = Field(default=None, description="of the present work; null without a ladder")
     unchecked_labels: str = Field(default="", description="which labels cannot be compared with others; may be empty")
     controls: RoundControls | None = None

@@ -112,7 +112,9 @@ class ModelView(View):
     )
     is_withheld: bool = Field(default=False, description="a forgotten device taught it, so you cannot download it")
     is_current: bool = Field(default=False, description="it is the newest of its rung, which devices are offered")
-    can_restore: bool = Field(default=False, description="it is an earlier version to which you can roll back")
+    can_restore: bool = Field(default=False, description="it is an earlier version that you can restore")
+    can_pin: bool = Field(default=False, description="you can pin devices to it, or roll back to it")
+    pinned_by: list[str] = Field(default=[], examples=[["the job", "group lab", "devices"]])
 
 
 class LearningPoint(View):
@@ -139,10 +141,16 @@ class RunningModel(View):
     devices: int = Field(description="number of devices that run this rung")
     accuracy_record: ModelAccuracy | None = Field(description="null until it is measured")
     fine_tuned_without: list[str] = Field(default=[], description="its devices whose pictures did not fine-tune it")
+    is_pinned: bool = Field(default=False, description="a pin holds this version, so it is listed apart from its rung")
 
 
 def model_title(model: RunningModel) -> str:
     return model.name + (", fine-tuned" if model.fine_tuned else "")
+
+
+def running_title(model: RunningModel) -> str:
+    """Tell a pinned version from the latest one of its rung."""
+    return model_title(model) + (f", pinned version {model.version}" if model.is_pinned else "")
 
 
 def model_accuracy(model: RunningModel) -> str:
@@ -166,6 +174,7 @@ def version_table(models: Sequence[ModelView], heading: str) -> Table[VersionFil
         Column("accuracy", lambda row: _accuracy(row.model.accuracy_record, row.file.accuracy)),
         Column("pictures checked", lambda row: str(row.file.pictures), is_number=True),
         Column("digest", lambda row: "withheld" if row.model.is_withheld else row.file.digest[:16]),
+        Column("pinned by", lambda row: ", ".join(row.model.pinned_by)),
     ]
     return Table(columns, [VersionFile(model, file) for model in models for file in model.exports])
 

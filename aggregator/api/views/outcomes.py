@@ -16,6 +16,7 @@ from bitfleet.aggregator.api.views.changes import (
     ChangeAnswer,
     Effect,
     ForgottenView,
+    JobPinAnswer,
     Release,
     ResetAnswer,
     RestoreAnswer,
@@ -23,12 +24,15 @@ from bitfleet.aggregator.api.views.changes import (
     RoundAnswer,
     SetBudget,
     SetGroup,
+    SetPin,
     SetQuarantine,
     SetRung,
     UndoAnswer,
+    Unpin,
 )
 from bitfleet.aggregator.api.views.fleet import FilesView
 from bitfleet.aggregator.api.views.members import AgentAnswer
+from bitfleet.aggregator.api.views.pins import LATEST, describe_shared, owner, share_of
 from bitfleet.common.number_formats import plural, size
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.model.rungs import RungNamer
@@ -54,15 +58,17 @@ class Outcome:
 def devices_changed(change: Change, answer: ChangeAnswer, names: Sequence[str] = ()) -> Outcome:
     """Describe a change. By default, the devices are named by their ids."""
     effects = answer.effects
-    one, several = _predicates(change)
+    one, several = _pin_predicates(change) if isinstance(change, SetPin | Unpin) else _predicates(change)
     done = f"{some_of(names or [each.device for each in effects])} {one if len(effects) == 1 else several}"
+    if isinstance(change, SetPin | Unpin):
+        return _with_arrival(done, answer)
     if change.action in {"set_budget", "set_rung"}:
         return Outcome(done, _offline(effects), answer.summary, answer.warnings)
-    is_plain = len(effects) == 1 and effects[0].before == effects[0].after
+    is_plain = len(effects) == 1 and effects[0].before == effects[0].after and not effects[0].pin
     return Outcome(done, notes=() if is_plain else answer.summary, warnings=answer.warnings)
 
 
-def _predicates(change: Change) -> tuple[str, str]:
+def _predicates(change: SetBudget | SetRung | SetGroup | SetQuarantine | Release | Revoke) -> tuple[str, str]:
     """Say what is now true of one device, and of several."""
     match change:
         case SetBudget():
@@ -83,6 +89,16 @@ def _predicates(change: Change) -> tuple[str, str]:
             return f"is {state}: it no longer gets work or models", f"are {state}: they no longer get work or models"
 
 
+def _pin_predicates(change: SetPin | Unpin) -> tuple[str, str]:
+    if isinstance(change, Unpin):
+        return "has no pin of its own", "have no pins of their own"
+    if change.version is None:
+        return "is pinned to the file that it runs", "are pinned to the files that they run"
+    if change.version == LATEST:
+        return "follows the latest version", "follow the latest version"
+    return f"is pinned to version {change.version}", f"are pinned to version {change.version}"
+
+
 def _budget_predicates(change: SetBudget) -> tuple[str, str]:
     article, kind = ("an", "energy") if change.action == "set_budget" else ("a", "training")
     budget = change.budget
@@ -99,6 +115,15 @@ def _offline(effects: Sequence[Effect]) -> str:
     if len(names) > 1:
         return f"{some_of(names)} are offline, and get this when they connect."
     return f"{names[0]} is offline, and gets this when it connects." if names else ""
+
+
+def _with_arrival(done: str, answer: ChangeAnswer) -> Outcome:
+    """Say on how many devices a change of pins has arrived."""
+    waiting = [each for each in answer.effects if not (each.model and each.model.has_arrived)]
+    arrival = f"It has arrived on {share_of(len(answer.effects) - len(waiting), len(answer.effects))}"
+    if not waiting:
+        return Outcome(done, notes=[*answer.summary, f"{arrival}."], warnings=answer.warnings)
+    return Outcome(done, f"{arrival} so far. {_offline(waiting)}".rstrip(), answer.summary, answer.warnings)
 
 
 FORGETTING_WAITS: Final = (
@@ -130,7 +155,9 @@ def device_forgotten(device: str, answer: ForgottenView) -> Outcome:
     if answer.trained_rounds:
         notes.append(f"Layers that it helped to train in {plural(answer.trained_rounds, 'round')} stay as they are.")
         if answer.before is not None:
-            notes.append(f"To undo that too, roll back: {spell('restore')} {answer.before}")
+            notes.append(f"To undo that too, restore an earlier version: {spell('restore')} {answer.before}")
+    if answer.ended_pins:
+        notes.append(f"This ends {plural(answer.ended_pins, 'pin')} to those versions: their devices get other ones.")
     return Outcome(f"{device} is removed from the fleet.", FORGETTING_WAITS if answer.waits_for_resume else "", notes)
 
 
@@ -163,16 +190,32 @@ def aborted(answer: RoundAnswer, command: str = "", zone: tzinfo | None = None) 
     return Outcome(done, f"the next round starts {at(answer.next_round_at, zone)}, or immediately {resume}")
 
 
-def restored(version: int, answer: RestoreAnswer) -> Outcome:
+def job_pin_changed(answer: JobPinAnswer) -> Outcome:
+    done = describe_shared(answer.pin) if answer.pin else f"The pin of {owner(answer.group)} is removed."
+    return _with_arrival(done, answer)
+
+
+def restored(version: int, answer: RestoreAnswer, command: str = "") -> Outcome:
+    """`command` is the one that rolls back to the version."""
     notes = [f"round {answer.aborted} was running and is aborted"] if answer.aborted else []
+    if answer.is_unchanged:
+        done = f"no device changes: version {version} is in use already"
+        if answer.is_solved:
+            done = f"no device changes: the layers of version {version} are in use already"
+            how = f"run '{command}'" if command else "roll back to it"
+            notes.append(f"the classifier always has today's pictures; to give devices that version's file, {how}")
+        return Outcome(done, notes=notes)
+    warnings = [f"This does not reach {plural(answer.pinned, 'pinned device')}."] if answer.pinned else []
+    arrival = share_of(answer.arrived, answer.devices)
     if answer.is_pending:
-        waits_for = "devices get them with a classifier of today's pictures, once they have sent their sums"
-        return Outcome(f"the layers of version {version} are restored", waits_for, notes)
-    if answer.is_solved:
-        done = f"the layers of version {version} are in use already, and the classifier always has today's pictures"
-    else:
-        done = f"version {version} is the current model again, as version {answer.round}; devices fetch it now"
-    return Outcome(done, notes=notes)
+        resumed = "rounds are resumed and " if answer.is_paused else ""
+        waits_for = f"they have arrived on {arrival}, and wait until {resumed}the devices have sent their sums"
+        done = f"the layers of version {version} are restored, and get a classifier of today's pictures"
+        return Outcome(done, waits_for, notes, warnings)
+    done = f"version {version} is the current model again, as version {answer.round}"
+    if answer.arrived == answer.devices:
+        return Outcome(done, notes=[*notes, f"it has arrived on {arrival}"], warnings=warnings)
+    return Outcome(done, f"it has arrived on {arrival} so far", notes, warnings)
 
 
 def model_reset(answer: ResetAnswer, rung: str | None, named: RungNamer) -> Outcome:

@@ -22,7 +22,7 @@ _KINDS: Final = {
     "score": "validation",
     "tune": "fine-tuning",
     "make": "preparation",
-    "restore": "rollback",
+    "restore": "restore",
 }
 _STATES: Final = {
     "offered": "asking devices",

@@ -203,8 +203,9 @@ def large_loss(rung: str, points: int, advised: str) -> str:
     return f"{rung} is {points} points below the best rung; a budget of {advised} avoids that"
 
 
-def fixed_rung_exceeds(devices: str, limits: Sequence[str]) -> str:
-    return f"On {devices}, the fixed rung is used although it is {' and '.join(_EXCESS[each] for each in limits)}."
+def fixed_rung_exceeds(devices: str, limits: Sequence[str], *, is_pinned: bool = False) -> str:
+    what = "pinned version" if is_pinned else "fixed rung"
+    return f"On {devices}, the {what} is used although it is {' and '.join(_EXCESS[each] for each in limits)}."
 
 
 def low_battery(share: float) -> str:

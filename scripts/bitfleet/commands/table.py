@@ -43,11 +43,13 @@ _DEVICE: Final = (
     _of(f"{_A}.devices", "explain logs energy", list="devices")
     | _of(f"{_A}.changes", "rung rename group quarantine release revoke forget cancel_change training_budget")
     | _of(f"{_A}.installations", "installations")
+    | _of(f"{_A}.pins", "", pin="pin_devices", unpin="unpin_devices")
     | _of(f"{_A}.users", "applicants approve reject tokens")
     | _of(f"{_A}.agents", "agents")
 )
 _MODEL: Final = (
     _of(f"{_A}.models", "request classes restore reset undo accept", list="models")
+    | _of(f"{_A}.pins", "rollback")
     | _of("bitfleet.export.commands.inspect", "", inspect="inspect_model", diff="compare_models")
     | _of("bitfleet.export.commands.inspect", "check", card="write_card")
     | _of("bitfleet.export.commands.model", "nested", build="export_models", slice="cut")
@@ -55,7 +57,9 @@ _MODEL: Final = (
     | _of("bitfleet.export.commands.weights", "calibrate")
     | _of(f"{_A}.plan", "mixed")
 )
-_JOB: Final = _of(f"{_A}.jobs", "add remove rounds pause resume abort privacy", list="jobs")
+_JOB: Final = _of(f"{_A}.jobs", "add remove rounds pause resume abort privacy", list="jobs") | _of(
+    f"{_A}.pins", "", pin="pin_job", unpin="unpin_job"
+)
 _SERVICE: Final = (
     _of("bitfleet.commands.service", "install uninstall")
     | _of(f"{_A}.backup", "backup restore_backup storage")

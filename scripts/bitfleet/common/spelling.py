@@ -12,14 +12,14 @@ _VERBS: Final = {
     "": "demo learn classify evaluate measure compare simulate serve run camera flash token open status explain doctor"
     " budget export pick",
     "device": "list explain rung logs rename group quarantine release revoke forget cancel-change energy"
-    " training-budget installations applicants approve reject tokens agents",
-    "model": "list request classes restore reset undo accept inspect diff card check build slice nested adopt"
-    " calibrate mixed",
-    "job": "list add remove rounds pause resume abort privacy",
-    "service": "install uninstall backup restore-backup storage user audit notify-test broker-config leaves plan",
+    " training-budget pin unpin installations applicants approve reject tokens agents",
     "agent": "join leave withdraw doctor meters rollback save-model codecs key first-boot open",
+    "model": "list request classes restore reset undo accept inspect diff card check build slice nested adopt"
+    " calibrate mixed rollback",
+    "job": "list add remove rounds pause resume abort privacy pin unpin",
+    "service": "install uninstall backup restore-backup storage user audit notify-test broker-config leaves plan",
 }
-"""The commands, by the noun that precedes them."""
+"""The commands, by the noun that precedes them. A verb alone means the first that has it."""
 
 
 def spell(command: str, *arguments: object) -> str:

@@ -37,7 +37,7 @@ def test_each_job_has_its_own_changes_newest_first(open_fleet: Opener) -> None:
         fleet.clock.pass_(60)
         step()
     assert changes(fleet, "main") == [
-        "Rolled back the model: version 1",
+        "Restored the model: version 1",
         "c went offline",
         "Changed the energy budget of a: 250 J/day",
         "a and 2 other devices joined",

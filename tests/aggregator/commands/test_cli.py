@@ -318,7 +318,7 @@ def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
         "The versions that it taught, from 1 on, cannot be exported or restored once they are replaced.",
         "Copies remain in earlier backups, in exported files and on devices.",
         "Layers that it helped to train in 1 round stay as they are.",
-        "To undo that too, roll back: bitfleet model restore 0",
+        "To undo that too, restore an earlier version: bitfleet model restore 0",
     ]
     assert "pi-1" not in said(state, "device", "list")
     assert told(state, "forget", "pi-1") == {

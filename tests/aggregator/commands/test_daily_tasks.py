@@ -72,10 +72,11 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     say("resume")
     fleet.run()
     assert fleet.state() == "collecting"
-    # roll back a bad model, though a round is running
+    # restore an earlier model, though a round is running
     assert say("restore", "1").splitlines() == [
-        "version 1 is the current model again, as version 5; devices fetch it now",
+        "version 1 is the current model again, as version 5",
         "round 4 was running and is aborted",
+        "it has arrived on 0 of 3 devices so far",
     ]
     # the model of a device, as a file
     assert "W8A8.onnx" in say("export", "--device", "pi-2", "--out", str(tmp_path / "models"))
@@ -88,7 +89,7 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     assert "pi-2" not in say("device", "list") + say("status")
     assert "pi-2" in say("energy"), "what it spent stays"
     # what was done
-    assert re.search(r"admin-token +rolled back the model .*version 1", say("audit"))
+    assert re.search(r"admin-token +restored the model .*version 1", say("audit"))
     # newer agents
     bundle = tmp_path / "agent.tar.xz"
     bundle.write_bytes(small_bundle())

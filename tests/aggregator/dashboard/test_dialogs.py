@@ -25,11 +25,12 @@ from bitfleet.aggregator.roles import Actor
 from bitfleet.aggregator.storage.tables import Applicant, Audit, User
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 
-TARGETS = {"approve": "pi-2", "reject": "pi-2", "restore": "0", "release": "wet", "forget": "gone"}
+TARGETS = {"approve": "pi-2", "reject": "pi-2", "restore": "0", "roll_back": "0", "release": "wet", "forget": "gone"}
 """The others get pi-1, which those for the whole job ignore."""
 TYPED = {"name": "ada", "budget": "5", "training_budget": "5", "reason": "it lies", "names": "cat\ndog"}
-ELSEWHERE = {"add_card", "plan_export", "undo_fall", "accept_fall"}
-"""These need a package, a ladder or a fall in accuracy. Their rights are tested here too."""
+ROUTES = {"add_card": "create_token", "free_rung": "set_rung", "follow_latest": "pin"}
+ELSEWHERE = {"add_card", "plan_export", "undo_fall", "accept_fall", "pin_job"}
+"""These need a package, a ladder, a version or a fall in accuracy. Their rights are tested here too."""
 
 
 @pytest.mark.scenario
@@ -42,7 +43,7 @@ def test_every_action_needs_the_role_of_its_route_and_is_logged(open_fleet: Open
     with fleet.context.store.transaction() as session:
         session.add(Applicant(device="pi-2", public_key=bytes(32), asked_at=1.0))
     app = page_app(api_context_of(fleet))
-    needed = roles.LEAST[{"add_card": "create_token", "free_rung": "set_rung"}.get(name, name)]
+    needed = roles.LEAST[ROUTES.get(name, name)]
     for role in roles.GIVEN:
         user = PageUser(app, users.add_user(fleet.shared, f"a-{role}", role))
         if Actor("", role).may(needed):

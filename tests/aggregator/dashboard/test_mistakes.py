@@ -235,7 +235,7 @@ def test_a_rollback_runs_once_although_its_answer_is_lost(ladder: Ladder, show) 
     window.sees("The aggregator does not answer")
     window.dialog.locator("[type=submit]").dblclick()
     expect(window.notice).to_contain_text("ersion")
-    assert [each["outcome"] for each in server.logged("go_back")] == ["done"]
+    assert [each["outcome"] for each in server.logged("roll_back")] == ["done"]
 
 
 # --- each state has a way onward ---
@@ -284,7 +284,7 @@ def test_the_overview_approves_each_of_two_devices(house: Fleet, show) -> None:
     assert {"shed", "barn"} < {each["id"] for each in server.get("/devices")}
 
 
-def test_discarded_versions_offer_no_rollback_and_no_link_leads_nowhere(ladder: Ladder, show) -> None:
+def test_discarded_versions_cannot_be_restored_and_no_link_leads_nowhere(ladder: Ladder, show) -> None:
     server, window = show(ladder.fleet, "/models?show=99")
     trained = ladder.released().version
     window.ask("Reset fine-tuning")
@@ -295,7 +295,9 @@ def test_discarded_versions_offer_no_rollback_and_no_link_leads_nowhere(ladder: 
         ladder.rest()
     window.page.get_by_text("Earlier versions and changes").click()
     expect(window.page.locator(f"#version-{ladder.released().version}")).to_be_visible()
-    expect(window.page.locator(f"#version-{trained}").get_by_role("button")).to_have_count(0)
+    window.page.locator(f"#version-{trained}").get_by_role("link").click()
+    expect(window.page.locator("#version h2")).to_contain_text(f"version {trained}")
+    expect(window.button("Restore its layers")).to_have_count(0)
     assert server.api.post(f"/models/{trained}/restore").status_code == 409
 
     rounds = [server.get(f"/rounds/{each['number']}") for each in server.get("/rounds")]

@@ -367,7 +367,7 @@ def test_the_ten_tasks_of_a_day_take_few_clicks(window: Window, tmp_path: Path) 
         expect(page.get_by_role("row", name="Version 13")).to_contain_text("current")
         window.click(page.get_by_role("row", name="Version 11").get_by_role("button", name="Roll back"))
         window.click(window.dialog.get_by_role("button", name="Roll back"))
-        window.sees("Version 11 is the current model again, as version 15")
+        window.sees("The job is rolled back to version 11")
     with task(window):  # the model of a device, as a file
         window.follow("Devices")
         window.follow("jetson-yard-1")
