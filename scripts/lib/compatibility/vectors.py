@@ -150,6 +150,7 @@ WITH_INSTALLATIONS: Final = replace(
         Installed(8, 0.0, Cause.ADAPTED, 12, "W4A4@96", bytes(range(32)), bytes(range(1, 33))),
     ),
 )
+PINNED: Final = (replace(_example(Birth), is_pinned=True), replace(_example(ModelOffer), is_pinned=True))
 
 
 def table(spec: str) -> Vector:
@@ -247,6 +248,7 @@ FILES: Final[Files] = {
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
     "4-messages/messages-21.json": partial(signed_messages, *OF_BACKENDS, WITH_INSTALLATIONS),
+    "4-messages/messages-22.json": partial(signed_messages, *PINNED),
     "tables/messages-32.json": messages,
     "tables/headers-9.json": headers,
     "tables/refusals-2.json": refusals,

@@ -2,6 +2,7 @@
 
 import time
 from concurrent.futures import Future
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ from urllib3 import PoolManager
 from bitfleet.edge.agent import backends
 from bitfleet.edge.agent.context import Models
 from bitfleet.edge.agent.model_update import ModelUpdate
+from bitfleet.edge.agent.policy import Energy
 from bitfleet.edge.connection.downloads import Downloads
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.measure.meters.base import ModelledMeter
@@ -29,13 +31,16 @@ from bitfleet.protocol.wire.messages import Cost, FrameCost, ModelOffer
 class Installer:
     """An agent's `ModelUpdate`, whose worker is the calling thread."""
 
+    busy = False
+
     def __init__(self, folder: Path, **settings) -> None:
         (folder / WORK_FOLDER).mkdir(exist_ok=True)
         self.downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", PoolManager())
         self.runtime, _ = Runtime.restore(folder / "models")
         self.journal, _ = Journal.open(folder / "journal")
-        context = SimpleNamespace(journal=self.journal, worker=self, announce=lambda: None)
         config = Config(state_dir=folder, device="pi", threads=1, **settings)
+        device = SimpleNamespace(name="pi", config=config)
+        context = SimpleNamespace(device=device, journal=self.journal, worker=self, fetcher=self, announce=lambda: None)
         self.backends = backends.Backends(config, self.journal, self.runtime, ModelledMeter(), {})
         models = Models(folder / "models", self.runtime, self.downloads)
         self.update = ModelUpdate(context, models, self.backends)
@@ -45,10 +50,14 @@ class Installer:
         future.set_result(work())
         done(future)
 
-    def install(self, version: int, precision: str) -> Cost:
+    def offer_of(self, version: int, precision: str) -> ModelOffer:
         model = export(version, precision)
         offer = ModelOffer(version, SPEC, precision, sha256(model).digest(), len(model), "")
         self.downloads.keep(offer.digest, model)
+        return offer
+
+    def install(self, version: int, precision: str) -> Cost:
+        offer = self.offer_of(version, precision)
         return self.update.install(offer, self.update.fetch(offer))
 
     def latencies(self) -> dict[str, float]:
@@ -144,3 +153,17 @@ def test_a_latency_limit_applies_to_a_call_at_the_low_clock(tmp_path, monkeypatc
     monkeypatch.setattr(backends, "repeat", repeat_under_a_governor)
     cost = Installer(tmp_path, max_latency_ms=max_latency_ms).install(1, "W8A8")
     assert (cost.latency_ms, cost.energy_mj) == (reported_ms, pytest.approx(work_mj(0.01)))
+
+
+def test_a_pin_overtakes_a_model_that_waits_to_be_installed(tmp_path: Path) -> None:
+    """BF-320."""
+    installer = Installer(tmp_path)
+    installer.install(1, "W8A8")
+    update = installer.update
+    newer = installer.offer_of(2, "W8A8")
+    update.on_offer(newer)
+    update.download(Energy())
+    assert update.ready
+    update.on_offer(replace(newer, version=1, digest=installer.runtime.digest, is_pinned=True))
+    update.follow_pin()
+    assert (update.ready, installer.runtime.current.version, installer.runtime.is_pinned) == (False, 1, True)

@@ -57,6 +57,9 @@ static const struct field BACKEND_FIELDS[] = {
 static const struct field BACKEND = {.kind = MAP, .of = BACKEND_FIELDS};
 static const struct field FRAME_COST_FIELDS[] = {{0}, {INTEGER_IN(1, POWER(16))}, {ENERGY}, {0}};
 static const struct field FRAME_COST = {.kind = MAP, .of = FRAME_COST_FIELDS};
+static const struct field INSTALLED_FIELDS[] = {
+    {0}, {INTEGER_IN(1, POWER(40))}, {SECONDS}, {TEXT_TO(16)}, {ROUND}, {TEXT_TO(16)}, {DIGEST}, {DIGEST}, {0}};
+static const struct field INSTALLED = {.kind = MAP, .of = INSTALLED_FIELDS};
 
 /* A field's index is its key. */
 static const struct field STATE_FIELDS[] = {{0}, {ONE_OF(STATUSES)}, {COUNT}, {0}};
@@ -115,6 +118,8 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_IDLE_W] = {NUMBER_TO(1000), LATER},
     [BIRTH_FRAME_COSTS] = {LIST_TO(16, &FRAME_COST), LATER},
     [BIRTH_LEVELS] = {TEXT_TO(32), LATER},
+    [BIRTH_INSTALLATIONS] = {LIST_TO(10, &INSTALLED), LATER},
+    [BIRTH_IS_PINNED] = {A_FLAG, LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {
@@ -219,6 +224,7 @@ static const struct field MODEL_OFFER_FIELDS[] = {
     [MODEL_OFFER_SENT_J_PER_MB] = {ENERGY, LATER},
     [MODEL_OFFER_RECEIVED_J_PER_MB] = {ENERGY, LATER},
     [MODEL_OFFER_LABELS_HELD_BACK] = {A_FLAG, LATER},
+    [MODEL_OFFER_IS_PINNED] = {A_FLAG, LATER},
     {0},
 };
 static const struct field AGENT_OFFER_FIELDS[] = {

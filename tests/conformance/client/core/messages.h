@@ -2,7 +2,7 @@
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 55 }; /* one more than the largest key */
+enum { KEYS = 57 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -99,7 +99,9 @@ enum {
     BIRTH_VALIDATION_ACCURACY,
     BIRTH_IDLE_W,
     BIRTH_FRAME_COSTS,
-    BIRTH_LEVELS
+    BIRTH_LEVELS,
+    BIRTH_INSTALLATIONS,
+    BIRTH_IS_PINNED
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
@@ -187,7 +189,8 @@ enum {
     MODEL_OFFER_TRAINING_BUDGET,
     MODEL_OFFER_SENT_J_PER_MB,
     MODEL_OFFER_RECEIVED_J_PER_MB,
-    MODEL_OFFER_LABELS_HELD_BACK
+    MODEL_OFFER_LABELS_HELD_BACK,
+    MODEL_OFFER_IS_PINNED
 };
 enum { HEAD_VERSION = 1, HEAD_TYPE, HEAD_SENDER, HEAD_BOOT, HEAD_SEQUENCE, HEAD_TIME_MS, HEAD_BODY };
 enum { PAYLOAD_ARCHITECTURE = 1, PAYLOAD_RECIPE, PAYLOAD_PRECISION, PAYLOAD_CONTENT, PAYLOAD_PICTURES, PAYLOAD_SEED };
