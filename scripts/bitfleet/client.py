@@ -230,5 +230,8 @@ def _pin_result(found: object) -> PinResult:
 
 
 def _installation(row: InstallationView) -> Installation:
-    times = {name: datetime.fromtimestamp(getattr(row, name), UTC) for name in ("installed_at", "reported_at")}
-    return Installation(**row.model_dump(include=set(Installation.__dataclass_fields__)) | times)
+    return Installation(
+        **row.model_dump(include={"device", "job", "version", "rung", "sha256", "common_sha256", "cause"}),
+        installed_at=datetime.fromtimestamp(row.installed_at, UTC),
+        reported_at=datetime.fromtimestamp(row.reported_at, UTC),
+    )

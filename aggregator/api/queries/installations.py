@@ -27,9 +27,8 @@ def installed_everywhere(
     session: JobSession, fleet: FleetContext, window: Window, at: float | None = None
 ) -> Page[InstallationView]:
     """List what each member runs, by id. For a time, this includes the devices that have been revoked."""
-    conditions = [stored_installations.number_in_force(Device.id, at).is_not(None)]
-    if at is None:
-        conditions.append(~Device.revoked)
+    has_entry = stored_installations.number_in_force(Device.id, at).is_not(None)
+    conditions = [has_entry & ~Device.revoked if at is None else has_entry]
     devices = page_of(session, Device, conditions, [Device.id], window)
     rows = stored_installations.in_force(session, [device.id for device in devices.rows], at)
     return Page(list(rows.values()), devices.next).map(_viewer(session, fleet))

@@ -140,3 +140,16 @@ def test_each_downloaded_file_passes_the_check_against_its_own_weights(ladder: L
     typed("export", "--round", 1)
     with pytest.raises(ExpectedError, match="differ"):
         typed("model", "check", "models/W8A8.onnx", "--weights", f"out/weights-{top}.bf")
+
+
+def test_fine_tuned_files_pass_the_check_too(open_fleet: Opener, tmp_path: Path) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (80, 95), "W4A4": (70, 90), "W1A4": (40,)}, "ab")
+    ladder.budget("b", 60)
+    ladder.rest()
+    assert ladder.released().trained
+    with client_of(api_context_of(ladder.fleet)) as http:
+        run_command(http, "model", "list", "--download", str(tmp_path / "out"))
+    for model in (tmp_path / "out").glob("*.onnx"):
+        is_top = model.stem.endswith("W8A8")
+        weights = model.with_name(f"weights-{ladder.released().version}.bf") if is_top else model.with_suffix(".bf")
+        assert typed("model", "check", model, "--weights", weights)["bit_equal"]

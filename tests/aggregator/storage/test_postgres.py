@@ -17,6 +17,7 @@ from bitfleet.aggregator.api.queries import ALL
 from bitfleet.aggregator.api.queries.devices import air_bytes, device_detail
 from bitfleet.aggregator.api.queries.energy import energy_view, history_view
 from bitfleet.aggregator.api.queries.fleet import problems_view, status_view, summary_view
+from bitfleet.aggregator.api.queries.installations import installed_everywhere
 from bitfleet.aggregator.api.queries.rounds import learning_points, round_views, update_views
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
@@ -28,7 +29,8 @@ from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.postgres import Postgres
 from bitfleet.aggregator.storage.store import Store
-from bitfleet.aggregator.storage.tables import MAIN, Base, Device
+from bitfleet.aggregator.storage.tables import MAIN, Base, Device, Export
+from bitfleet.protocol.wire.installations import Installed
 
 
 @pytest.fixture
@@ -50,6 +52,8 @@ def test_a_fleet_learns_and_is_shown_and_moves_by_a_backup(
     fleet.complete()
     fleet.restart()
     assert fleet.version() == 1
+    fleet.devices["a"].say_birth(model_digest=bytes.fromhex(fleet.rows(Export)[0].digest))
+    fleet.devices["b"].say_birth(installations=(Installed(1, 0.0, "first", 1, "W8A8", bytes(32), bytes(32)),))
     shown(fleet)
     with fleet.context.store.transaction() as session:
         history.thin(session, fleet.clock.wall())
@@ -91,6 +95,7 @@ def shown(fleet: Fleet) -> None:
         assert energy_view(session, None, None)[0].total_mj > 0
         assert problems_view(session, fleet.shared).summary
         learning_points(session)
+        assert [row.version for row in installed_everywhere(session, fleet.shared, ALL, 1e10).rows] == [1, 1]
         assert history_view(session, fleet.clock.wall(), since=0.0, until=1e10, each=True).points[0].updates == 2
         status_view(session, fleet.context, "mqtt://localhost")
     metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0)

@@ -10,6 +10,7 @@ STORED = Path(__file__).parents[2] / "golden" / "compatibility" / "fafb807" / "s
 DATABASE = "aggregator/bitfleet.db"
 DEVICES = ["pi-1", "pi-2"]
 LATER_TABLES = (
+    "installations",
     "history",
     "history_days",
     "token_uses",
@@ -71,6 +72,9 @@ LATER_COLUMNS = (
     "devices.pinned_digest",
     "devices.knows_pins",
     "devices.holds_pin",
+    "devices.installations",
+    "devices.last_installation",
+    "devices.announced_at",
 )
 LATER_INDEXES = (
     "updates_device_received_at",

@@ -45,12 +45,12 @@ def _start_record() -> None:
         sqlite_with_rowid=False,
     )
     op.create_index("ix_installations_times", "installations", ["device", "installed_at", "number"])
-    added = {"installations": _COUNT, "last_installation": _COUNT, "announced_at": sa.Double()}
-    for name, kind in added.items():
-        op.add_column("devices", sa.Column(name, kind, nullable=False, server_default="0"))
+    for name in ("installations", "last_installation"):
+        op.add_column("devices", sa.Column(name, _COUNT, nullable=False, server_default="0"))
+    op.add_column("devices", sa.Column("announced_at", sa.Double(), nullable=False, server_default="0"))
 
-    read = map(sa.column, ("id", "job", "model_digest", "seen_at", "joined_at", *added))
-    devices = sa.table("devices", sa.column("revoked", sa.Boolean), *read)
+    names = "id", "job", "model_digest", "seen_at", "joined_at", "installations", "announced_at"
+    devices = sa.table("devices", sa.column("revoked", sa.Boolean), *map(sa.column, names))
     exports = sa.table("exports", *map(sa.column, ("job", "version", "precision", "digest")))
     of_file = sa.select().where(exports.c.digest == devices.c.model_digest).order_by(exports.c.version.desc()).limit(1)
     job, version, rung = (of_file.add_columns(each).scalar_subquery() for each in list(exports.c)[:3])
