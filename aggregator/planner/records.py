@@ -201,12 +201,14 @@ class DeviceInfo(Record):
     score: str = ""
     validation_accuracy: float = 0.0
     levels: str = ""
+    installations: tuple[()] = ()
+    """Never stored here, since they have a table of their own."""
     is_pinned: bool = False
 
     @classmethod
     def of(cls, birth: Birth) -> Self:
         fields = asdict(birth)
-        del fields["installations"]  # they have their own table
+        del fields["installations"]
         return cls.view({name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()})
 
     def frame_mj_at(self, side: int) -> float:
