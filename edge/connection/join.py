@@ -156,7 +156,8 @@ def _refused(aggregator: str, device: str, status: int, detail: str) -> JoinErro
     match status:
         case HTTPStatus.FORBIDDEN if "rejected by an operator" in detail:
             advice = (
-                f"have the operator approve it ({spell('approve', device)}) and start it again, or use another token"
+                f"have it approved by an operator ({spell('approve', device)})"
+                " and start it again, or apply with another token"
             )
             return TokenRefused(f"{aggregator}: {detail}; {advice}")
         case HTTPStatus.UNAUTHORIZED | HTTPStatus.FORBIDDEN:
