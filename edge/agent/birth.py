@@ -58,7 +58,7 @@ _ANSWER_BYTES = 15
 def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) -> Birth:
     """Build the birth message. `packet_bytes` is the largest packet that the broker accepts.
 
-    Installations from before the one with the number `reported` are left out.
+    Installations up to the number `reported` are left out, except for the newest.
     """
     config = parts.device.config
     record = parts.device.journal.record

@@ -64,9 +64,11 @@ class InstallationLog:
             write_atomic(self._path, json.dumps([asdict(entry) for entry in self._entries]).encode())
 
     def since(self, number: int) -> tuple[Installed, ...]:
-        """Return the entry with this number and all later ones, oldest first."""
+        """Return the entries after this number, oldest first, and at least the newest."""
+        entries = self._entries
+        later = [entry for entry in entries if entry.number > number] or entries[-1:]
         now = time.time()
-        return tuple(entry.as_message(now) for entry in self._entries if entry.number >= number)
+        return tuple(entry.as_message(now) for entry in later)
 
 
 def _read(path: Path) -> tuple[_Entry, ...]:

@@ -169,21 +169,32 @@ class Fleet:
         from bitfleet.model import _from_record  # noqa: PLC0415
 
         with as_error():
-            path = query(f"{device_path(self._server, device)}/installations", at=at and at.timestamp(), limit=1)
-            entries = [parse(InstallationView, row) for row in self._server.get(path)]
-            if not entries or entries[0].version is None:
-                raise Error(f"device {device} " + (f"has no known model at {at}" if at else "runs no model yet"))
-            entry = entries[0]
-            runs = f"device {device} {'ran' if at else 'runs'} version {entry.version}"
-            version = self._server.read(ModelView, query(f"/models/{entry.version}", job=entry.job))
+            job, number, rung = self._running(device) if at is None else self._ran(device, at)
+            runs = f"device {device} {'runs' if at is None else 'ran'} version {number}"
+            version = self._server.read(ModelView, query(f"/models/{number}", job=job))
             if version.is_withheld:
                 raise Error(f"{runs}, which a forgotten device has taught")
-            if entry.common_sha256 not in {file.digest for file in version.exports}:
+            files = version.exports
+            if not files:
                 raise Error(f"{runs}, whose files are no longer kept")
-            model = Model(self._server.blob(entry.common_sha256))
+            file = next((each for each in files if each.precision == rung), files[0])
+            model = Model(self._server.blob(file.digest))
         if version.accuracy_record:
             model.accuracy = _from_record(version.accuracy_record.model_dump())
         return model
+
+    def _running(self, device: str) -> tuple[str, int, str]:
+        """Return the job, version and rung that `devices` shows. The record follows once the model has been timed."""
+        row = self._server.read(DeviceView, device_path(self._server, device))
+        if not row.model_version:
+            raise Error(f"device {device} runs no model yet")
+        return row.job, row.model_version, row.model_precision or row.precision
+
+    def _ran(self, device: str, at: datetime) -> tuple[str, int, str]:
+        entry = next(iter(self.installations(device, at=at)), None)
+        if entry is None or entry.version is None:
+            raise Error(f"the record has no model of device {device} at {at}")
+        return entry.job, entry.version, entry.rung
 
 
 def connect(url: str | None = None, *, token: str | None = None, ca: str | os.PathLike[str] | None = None) -> Fleet:

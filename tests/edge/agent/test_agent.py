@@ -269,8 +269,7 @@ def test_installations_are_repeated_until_an_aggregator_has_them(
 
     with device.running():
         aggregator.wait_for(Birth)
-        assert [reported_with(version)[-2:] for version in (1, 2)] == [[1], [1, 2]]
-        assert 1 not in reported_with(3)
+        assert [reported_with(version) for version in (1, 2, 3)] == [[1], [2], [3]]
         aggregator.say_state(online=False)
         assert reported_with(4) == [1, 2, 3, 4]
     session = read_record(device.folder / "journal").session

@@ -32,7 +32,7 @@ def test_only_the_last_changes_are_kept_even_if_they_cannot_be_written(tmp_path:
         log.add(RunningFile(version), Cause.NEW_VERSION)
     kept = log.since(0)
     assert (len(kept), kept[-1].version, kept[-1].number - kept[0].number) == (MAX_INSTALLATIONS, 30, 9)
-    assert [each.version for each in log.since(kept[-2].number)] == [29, 30]
+    assert [[each.version for each in log.since(last.number)] for last in kept[-3:]] == [[29, 30], [30], [30]]
 
 
 @pytest.mark.parametrize("content", ["", "{}", "[1]", '[{"number": -1, "at": 0, "cause": "", "file": {}}]'])
