@@ -60,7 +60,7 @@ def progress_view(session: JobSession, context: JobContext) -> Progress:
     if now.is_idle:
         return now
     tuning = fine_tuning.under_way(session)
-    step_s = tuning and _own_s(session, tuning, _working(session, tuning))
+    step_s = _own_s(session, tuning, _working(session, tuning)) if tuning else None
     return replace(now, work_left=work_left(session, context, of_rungs(session, context), step_s))
 
 
