@@ -15,7 +15,6 @@ from bitfleet.provisioning.package.libraries import PYTHON
 pytestmark = pytest.mark.quick
 
 NOT_AS_SHIPPED = {
-    "attrs": (script_locks.PYTHONS, "dp-accounting allows no newer one than 23"),
     "numpy": (["3.11"], "the shipped version needs Python 3.12"),
     "scipy": (["3.11"], "the shipped version needs Python 3.12"),
 }
