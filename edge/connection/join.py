@@ -155,7 +155,10 @@ def unreachable(url: str, error: Exception) -> Unavailable:
 def _refused(aggregator: str, device: str, status: int, detail: str) -> JoinError:
     match status:
         case HTTPStatus.FORBIDDEN if "rejected by an operator" in detail:
-            advice = f"have it approved ({spell('approve', device)}) and start it again, or apply with another token"
+            advice = (
+                f"have it approved by an operator ({spell('approve', device)})"
+                " and start it again, or apply with another token"
+            )
             return TokenRefused(f"{aggregator}: {detail}; {advice}")
         case HTTPStatus.UNAUTHORIZED | HTTPStatus.FORBIDDEN:
             advice = f"ask the operator for a new one ({spell('token')}), or choose another name (--device)"
