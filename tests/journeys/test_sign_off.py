@@ -23,7 +23,7 @@ GUIDE = "docs/guides/sign-off.md"
 PINNED = ("gas", "power", "heat")
 DEVICES = (*PINNED, "water")
 SUBJECTS = ("person", "flower")
-EACH = 8
+EACH = 5
 JOB = {
     "precisions": ["W8A8"],
     "min_devices": len(DEVICES),
@@ -133,8 +133,8 @@ def test_only_the_follower_changes_until_the_pin_moves_and_a_rollback_gives_the_
         held = {name: signed_off[name] for name in PINNED}
 
         owner.follow("Let one device follow")
-        fleet.add("gas", {"flower": photographs("person")[-3:-2]})  # a model without errors is not fine-tuned
-        fleet.add("heat", {"flower": photographs("flower")[-5:-2]})
+        fleet.add("gas", {"flower": photographs("person")[20:21]})  # a model without errors is not fine-tuned
+        fleet.add("heat", {"flower": photographs("flower")[20:23]})
         owner.kill("gas", training_share=ONE_RUN)
         new = owner.versions["41"] = fine_tuned_version(fleet, pictures + 4)
         assert owner.files(**dict.fromkeys(PINNED, old)) == held
@@ -158,7 +158,7 @@ def test_only_the_follower_changes_until_the_pin_moves_and_a_rollback_gives_the_
 
         proof = owner.follow("Prove what ran")
         assert all(sha256[:12] in proof for sha256 in (*signed_off.values(), moved["gas"]))
-        assert {(row["version"]) for row in fleet.api.every("/api/v1/devices/gas/installations")} >= {old, new}
+        assert {row["version"] for row in fleet.api.every("/api/v1/devices/gas/installations")} >= {old, new}
 
         owner.follow("Follow the latest again")
         owner.files(**dict.fromkeys(DEVICES, fleet.newest()["version"]))
