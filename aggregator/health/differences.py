@@ -54,6 +54,8 @@ class DriftKind(Enum):
     """An online device has other pictures than its stored sums."""
     MODEL = auto()
     """A device that is online, or has left without energy, does not run its rung's newest file."""
+    PIN = auto()
+    """The same for a pinned device and its pinned file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +76,13 @@ _SUMMARIES: Final[Mapping[DriftKind, str]] = {
     DriftKind.FLIPS: "The model at {rungs} has mirrored copies that are no longer allowed, until all devices connect",
     DriftKind.SUMS: "The model at {rungs} lacks the newest pictures of {devices}",
     DriftKind.MODEL: "The newest model at {rungs} has not reached {devices}",
+    DriftKind.PIN: "The pinned model at {rungs} has not reached {devices}",
 }
-_PUT_OFF: Final = {DriftKind.SUMS: "send feature sums", DriftKind.MODEL: "install the newest model"}
+_PUT_OFF: Final = {
+    DriftKind.SUMS: "send feature sums",
+    DriftKind.MODEL: "install the newest model",
+    DriftKind.PIN: "install the pinned model",
+}
 
 
 def problems(session: JobSession, context: JobContext, known: Sequence[Problem]) -> Iterator[Problem]:
@@ -158,9 +165,9 @@ def _of_files(session: JobSession, in_use: Collection[Model]) -> Iterator[Differ
     lacks_latest = Device.pinned_version.is_(None) & tuple_(Device.precision, Device.model_digest).not_in(right)
     is_wrong = lacks_latest | ((Device.pinned_digest != "") & ~Device.has_pinned_file)
     is_compared = devices.belongs(session) & ((Device.status == Status.ONLINE.value) | columns.LACKS_ENERGY)
-    rows = select(Device.id, Device.precision, Device.model_digest).where(is_compared, Device.precision != "", is_wrong)
-    for name, precision, runs in session.execute(rows):
-        yield Difference(DriftKind.MODEL, precision, runs, name)
+    rows = select(Device.id, Device.precision, Device.model_digest, Device.pinned_digest)
+    for name, precision, runs, pinned in session.execute(rows.where(is_compared, Device.precision != "", is_wrong)):
+        yield Difference(DriftKind.PIN if pinned else DriftKind.MODEL, precision, runs, name)
 
 
 def _of_sums(session: JobSession, context: JobContext, row: Model) -> Iterator[Difference]:

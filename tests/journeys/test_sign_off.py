@@ -23,7 +23,8 @@ GUIDE = "docs/guides/sign-off.md"
 PINNED = ("gas", "power", "heat")
 DEVICES = (*PINNED, "water")
 SUBJECTS = ("person", "flower")
-EACH = 5
+EACH = 14
+"""Fewer pictures of each subject on each device would be too few for fine-tuning."""
 JOB = {
     "precisions": ["W8A8"],
     "min_devices": len(DEVICES),
@@ -100,7 +101,7 @@ class Owner:
 
 
 def pictures_of(place: int) -> dict[str, list[Path]]:
-    return {subject: list(photographs(subject)[EACH * place : EACH * (place + 1)]) for subject in SUBJECTS}
+    return {subject: list(photographs(subject)[2 * place : 2 * place + EACH]) for subject in SUBJECTS}
 
 
 def fine_tuned_version(fleet: PhotoFleet, pictures: int) -> int:
@@ -118,7 +119,7 @@ def fine_tuned_version(fleet: PhotoFleet, pictures: int) -> int:
 def test_only_the_follower_changes_until_the_pin_moves_and_a_rollback_gives_the_old_files(tmp_path: Path) -> None:
     settings = {"start": str(write_network(tmp_path / "small"))}
     link(tmp_path / "test", {subject: photographs(subject)[-2:] for subject in SUBJECTS})
-    with PhotoFleet(tmp_path, lambda _: None, JOB, settings) as fleet:
+    with PhotoFleet(tmp_path, print, JOB, settings) as fleet:
         for place, name in enumerate(DEVICES):
             fleet.join(name, pictures_of(place), meter="none")
         pictures = len(DEVICES) * len(SUBJECTS) * EACH

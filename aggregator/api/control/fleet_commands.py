@@ -7,6 +7,7 @@ from sqlalchemy import select
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.control import device_changes
+from bitfleet.aggregator.api.queries.models import restore_answer
 from bitfleet.aggregator.api.views.changes import Release, Revoke, SetGroup, SetQuarantine, UndoAnswer
 from bitfleet.aggregator.api.views.members import AgentAnswer, RolloutRequest
 from bitfleet.aggregator.context import LOG_WAIT_S, FleetContext, JobContext
@@ -202,7 +203,9 @@ def undo_fall(context: JobContext, version: int | None, devices: tuple[str, ...]
             reason = f"suspected of lowering the accuracy in round {incident.round}"
             quarantine.shut_out(session, context, session.get_one(Device, name), reason)
     rounds.end_rest(context)
-    return UndoAnswer(restored=version, version=number, quarantined=list(devices))
+    with context.store.reading() as session:
+        restore = None if number is None else restore_answer(session, context, number)
+    return UndoAnswer(restored=version, version=number, restore=restore, quarantined=list(devices))
 
 
 def accept_fall(context: JobContext) -> None:

@@ -271,4 +271,5 @@ class UndoAnswer(View):
 
     restored: int | None = Field(description="the version that is current again; null if no rollback was needed")
     version: int | None = Field(description="its new number")
+    restore: RestoreAnswer | None = Field(default=None, description="how far that version has come")
     quarantined: list[str]

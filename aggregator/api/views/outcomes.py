@@ -5,7 +5,7 @@ one that resumes rounds; the page has a button for that.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import tzinfo
 from typing import Final
 
@@ -227,8 +227,9 @@ def model_reset(answer: ResetAnswer, rung: str | None, named: RungNamer) -> Outc
 
 def fall_undone(answer: UndoAnswer) -> Outcome:
     lines = [f"{device} is in quarantine; the next version is made without it" for device in answer.quarantined]
-    if answer.restored is not None:
-        lines.insert(0, f"version {answer.restored} is the current model again, as version {answer.version}")
+    if answer.restored is not None and answer.restore:
+        outcome = restored(answer.restored, answer.restore)
+        return replace(outcome, notes=[*lines, *outcome.notes])
     return Outcome(lines[0], notes=lines[1:])
 
 
