@@ -31,7 +31,7 @@ JOB = {
     "gather_s": 0,
     "flips": "none",
     "training_passes": 1,
-    "learning_rate": 1e-4,  # the random network diverges at the usual one
+    "learning_rate": 1e-7,  # the random network gets worse at any larger one, and is then not released
     "training_share": 0,
     "required_gain": -1,
 }
@@ -108,6 +108,7 @@ def fine_tuned_version(fleet: PhotoFleet, pictures: int) -> int:
     """Wait until the follower runs a fine-tuned version of this many pictures."""
 
     def has_arrived() -> bool:
+        assert "was worse" not in fleet.aggregator.log.read_text()
         newest = fleet.newest()
         is_complete = newest["trained_in"] and sum(newest["coverage"].values()) == pictures
         return bool(is_complete) and "water" in fleet.running(newest["version"])
@@ -143,8 +144,8 @@ def test_only_the_follower_changes_until_the_pin_moves_and_a_rollback_gives_the_
 
         assert f"{old} by job" in owner.follow("Compare")
         tested = owner.files(water=new)["water"]
-        assert hashlib.sha256((tmp_path / "trial/W8A8-water.onnx").read_bytes()).hexdigest() == tested
-        assert hashlib.sha256((tmp_path / "trial/W8A8-gas.onnx").read_bytes()).hexdigest() == held["gas"]
+        assert hashlib.sha256((tmp_path / "water.onnx").read_bytes()).hexdigest() == tested
+        assert hashlib.sha256((tmp_path / "gas.onnx").read_bytes()).hexdigest() == held["gas"]
 
         assert f"version {old} → {new}" in owner.follow("Move the pin")
         moved = owner.files(**dict.fromkeys(DEVICES, new))
