@@ -49,12 +49,14 @@ class Owner:
 
     def follow(self, heading: str) -> str:
         """Run the commands of a section, and return what they print."""
-        lines = section(GUIDE, heading).splitlines()
+        lines = [line.partition(" #")[0].strip() for line in section(GUIDE, heading).splitlines()]
         return "".join(self.type(line) for line in lines if line in commands(GUIDE))
 
     def type(self, line: str) -> str:
         self.typed.append(line)
         words = [str(self.versions.get(word, word)) for word in shlex.split(line)[1:]]
+        if words[0] == "agent":  # it runs on the device that the file is named after
+            words += ["--state", Path(words[-1]).stem]
         environment = os.environ | {"BITFLEET_STATE": str(self.fleet.state), "COLUMNS": "200"}
         command = bitfleet_command(*words)
         done = subprocess.run(
@@ -69,7 +71,7 @@ class Owner:
         arguments = ["agent", "save-model", str(file), "--state", str(self.fleet.folder / device)]
         saved = CliRunner().invoke(app, arguments, catch_exceptions=False)
         assert saved.exit_code == 0, saved.output
-        return hashlib.sha256(file.read_bytes()).hexdigest()
+        return sha256_of(file)
 
     def record(self) -> dict[str, tuple[int, str]]:
         return {row["device"]: (row["version"], row["sha256"]) for row in self.fleet.api.every("/api/v1/installations")}
@@ -98,6 +100,10 @@ class Owner:
         agent.start()
         self.fleet.change(**settings)
         agent.until(lambda: agent.log.read_text().count("connected to broker") > connections, "it is back", 120)
+
+
+def sha256_of(file: Path) -> str:
+    return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
 def pictures_of(place: int) -> dict[str, list[Path]]:
@@ -144,8 +150,8 @@ def test_only_the_follower_changes_until_the_pin_moves_and_a_rollback_gives_the_
 
         assert f"{old} by job" in owner.follow("Compare")
         tested = owner.files(water=new)["water"]
-        assert hashlib.sha256((tmp_path / "water.onnx").read_bytes()).hexdigest() == tested
-        assert hashlib.sha256((tmp_path / "gas.onnx").read_bytes()).hexdigest() == held["gas"]
+        assert sha256_of(tmp_path / "water.onnx") == tested
+        assert sha256_of(tmp_path / "gas.onnx") == held["gas"]
 
         assert f"version {old} → {new}" in owner.follow("Move the pin")
         moved = owner.files(**dict.fromkeys(DEVICES, new))
