@@ -44,7 +44,8 @@ def live(ladder: Ladder, months: range) -> None:
 
 
 def row_counts(fleet: Fleet) -> dict[str, int]:
-    tables = (table for table in Base.metadata.sorted_tables if table.name not in HISTORY)
+    """Leave out the tables that have a bound of their own."""
+    tables = (table for table in Base.metadata.sorted_tables if table.name not in {*HISTORY, "installations"})
     with fleet.shared.store.reading() as session:
         return {table.name: session.execute(select(func.count()).select_from(table)).scalar_one() for table in tables}
 
