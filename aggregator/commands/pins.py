@@ -23,7 +23,7 @@ def pin_devices(
         list[str] | None,
         typer.Argument(
             metavar="[DEVICE]... [VERSION]",
-            help="Device ids or names, followed by a version, or by 'latest' to follow under a pinned job. By"
+            help="Device ids or names, followed by a version, or by the word latest to follow under a pinned job. By"
             " default, each keeps the file that it runs.",
             show_default=False,
         ),
@@ -58,7 +58,7 @@ def unpin_devices(devices: DevicesArgument = None, *, bulk: Bulk) -> None:
 def pin_job(
     version: Annotated[
         str | None,
-        typer.Argument(help="A version, or for a group 'latest' to follow under a pinned job.", show_default="newest"),
+        typer.Argument(help="A version, or for a group latest, to follow under a pinned job.", show_default="newest"),
     ] = None,
     *,
     group: GroupOption = "",

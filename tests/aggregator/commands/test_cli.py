@@ -328,6 +328,7 @@ def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
         "rungs": [],
         "first_version": None,
         "waits_for_resume": False,
+        "ended_pins": 0,
     }
 
 

@@ -7,6 +7,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import onnx
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 from support.fleets.fleet import JOB, Fleet
@@ -74,7 +75,10 @@ def _populate(fleet: Fleet) -> None:
 
 
 def _file(version: int, precision: str) -> bytes:
-    return f"version {version} at {precision}".encode()
+    """The offer of a pinned file reads its network from the metadata."""
+    model = onnx.ModelProto(doc_string=f"version {version} at {precision}")
+    onnx.helper.set_model_props(model, {"bitfleet.architecture": JOB.architecture})
+    return model.SerializeToString()
 
 
 def _device(index: int, name: str, now: float) -> Device:

@@ -329,7 +329,7 @@ def test_several_devices_get_a_budget_after_a_preview_and_the_log_has_it(window:
     assert [line.split(",")[-3:] for line in lines] == [[f'"cam-gate-{n}"', '"done"', '"777 J/day"'] for n in (3, 4)]
 
 
-def test_the_ten_tasks_of_a_day_take_few_clicks(window: Window, tmp_path: Path) -> None:
+def test_the_ten_tasks_of_a_day_take_few_clicks(window: Window, server: Served, tmp_path: Path) -> None:
     """The same tasks as in tests/aggregator/commands/test_daily_tasks.py, where each is one command."""
     page = window.page
     window.open("/login")
@@ -368,6 +368,7 @@ def test_the_ten_tasks_of_a_day_take_few_clicks(window: Window, tmp_path: Path) 
         window.click(page.get_by_role("row", name="Version 11").get_by_role("button", name="Roll back"))
         window.click(window.dialog.get_by_role("button", name="Roll back"))
         window.sees("The job is rolled back to version 11")
+    server.api.delete("/pin").raise_for_status()  # other tests share this fleet
     with task(window):  # the model of a device, as a file
         window.follow("Devices")
         window.follow("jetson-yard-1")
@@ -525,6 +526,7 @@ def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, server
         Kind.REFUSED_SUM,
         Kind.INCOMPLETE_CHANGE,
         *(Kind.PLUGIN, Kind.BUSY, Kind.TEST_PICTURES, Kind.AWAITS_RUNG),
+        *(Kind.PIN_ENDED, Kind.PIN_LACKS_CLASS, Kind.PIN_NOT_HELD),
         *(Kind.ACCURACY_FELL, Kind.HELD_BACK, Kind.HARMFUL, Kind.OUTLIER, Kind.LOW_ACCURACY),
         *(Kind.RIVAL, Kind.BROKER, Kind.RECONNECTING, Kind.DAMAGED, Kind.FAILING, Kind.UNKNOWN_NETWORK),
         *(Kind.WORK_WAITS, Kind.MISSING_PICTURES, Kind.OUT_OF_DATE, Kind.OVER_BUDGET, Kind.WAITS_FOR_ENERGY),
