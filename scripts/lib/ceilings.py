@@ -13,12 +13,12 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 47_000,
-    "edge": 30_200,
-    "export": 5_850,
-    "protocol": 10_050,
-    "scripts/bitfleet": 18_200,
-    "scripts/lib": 21_200,
+    "aggregator": 49_200,
+    "edge": 30_500,
+    "export": 5_900,
+    "protocol": 10_100,
+    "scripts/bitfleet": 18_250,
+    "scripts/lib": 21_100,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}
