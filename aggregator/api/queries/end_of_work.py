@@ -78,42 +78,44 @@ def work_left(
     going_on = {each.rung for each in rungs if each.is_busy or each.code in _WILL_GO_ON}
     if not (going_on and context.job.training_share):
         return None
-    begun = _begun_run(session)
+    begun = [row for row in _begun_runs(session) if terms_of(row).rung in going_on]
     due = _due_runs(context, going_on, begun)
     if not due:
         return None
     pace = _Pace(session, context)
-    if begun is not None and step_s is not None:
-        pace.add(begun, step_s)
+    if step_s is not None and (tuning := fine_tuning.under_way(session)):
+        pace.add(tuning, step_s)
     if not pace.knows_training:
         return WorkLeft(len(due))
     runs = [TimedRun(pace.run_s(each), pace.validating_s(each.rung), each.waits_for_rest) for each in due]
-    trained_s = _trained_s(session, context, begun, runs[0].training_s) if begun else 0.0
-    began_at = context.fleet.clock() - trained_s
-    owed_s = max(0.0, context.backlog.rested_at - began_at)
-    if begun is not None and begun.state is RoundState.ANNOUNCED and fine_tuning.schedule_of(begun).is_last:
-        own_s = trained_s + rest_after_s(trained_s, context.job.training_share)
-        owed_s = max(0.0, owed_s - own_s)  # the backlog has a finished run's rest, which `time_left` adds again
-    work_s, rest_s = time_left(runs, owed_s, context.job.training_share)
+    share = context.job.training_share
+    trained_s = 0.0
+    owed_s = context.backlog.rested_at - context.fleet.clock()
+    for row, run in zip(begun, runs, strict=False):
+        done_s = _trained_s(session, context, row, run.training_s)
+        trained_s += done_s
+        if row.state is RoundState.ANNOUNCED and fine_tuning.schedule_of(row).is_last:
+            owed_s -= rest_after_s(done_s, share)  # the backlog has this rest, and `time_left` adds it again
+        else:
+            owed_s += done_s  # the fleet has not rested meanwhile
+    work_s, rest_s = time_left(runs, max(0.0, owed_s), share)
     return WorkLeft(len(due), work_s - trained_s + rest_s, rest_s)
 
 
-def _begun_run(session: JobSession) -> Round | None:
-    """Return the newest round of a run that is under way, or whose result is being validated."""
-    last = fine_tuning.newest_tuning(session)
-    is_candidate = last is not None and any(last.number in row.trained_in for row in versions.candidates(session))
-    return last if is_candidate else fine_tuning.under_way(session)
+def _begun_runs(session: JobSession) -> list[Round]:
+    """List the newest round of each run that is under way, interrupted by another, or being validated."""
+    rounds = [fine_tuning.own_last_round(session, row) for row in versions.candidates(session)]
+    by_rung = {terms_of(row).rung: row for row in (*rounds, fine_tuning.under_way(session)) if row is not None}
+    return list(by_rung.values())
 
 
-def _due_runs(context: JobContext, rungs: Collection[str], begun: Round | None) -> list[DueRun]:
-    """List the runs of some rungs in their order, after the one that has `begun`."""
-    due = [each for each in context.backlog.runs if each.rung in rungs]
-    if begun is None:
-        return due
-    rung = terms_of(begun).rung
-    run = fine_tuning.schedule_of(begun).run
-    later = [each for each in due if each.rung != rung] + ([DueRun(rung, run.second)] if run.second else [])
-    return [DueRun(rung, run, waits_for_rest=False), *sorted(later, key=lambda each: each.waits_for_rest)]
+def _due_runs(context: JobContext, rungs: Collection[str], begun: Sequence[Round]) -> list[DueRun]:
+    """List the runs of some rungs in their order, after those that have `begun`."""
+    current = {terms_of(row).rung: fine_tuning.schedule_of(row).run for row in begun}
+    later = [each for each in context.backlog.runs if each.rung in rungs and each.rung not in current]
+    later += [DueRun(rung, run.second) for rung, run in current.items() if run.second]
+    later.sort(key=lambda each: each.waits_for_rest)
+    return [*(DueRun(rung, run, waits_for_rest=False) for rung, run in current.items()), *later]
 
 
 def _trained_s(session: JobSession, context: JobContext, row: Round, run_s: float) -> float:

@@ -38,10 +38,10 @@ def build_eagerly(model: type[View] = View) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Time:
-    """A cell with a time, which the page keeps up to date: `5 s ago`, `in 5 s`, or `at` its date."""
+    """A time that the page keeps up to date: `5 s ago`, `in 5 s`, `at` its date, or `exact` to the second."""
 
     second: float
-    shape: Literal["ago", "in", "at"] = "ago"
+    shape: Literal["ago", "in", "at", "exact"] = "ago"
 
     def __str__(self) -> str:
         match self.shape:
@@ -49,7 +49,7 @@ class Time:
                 return ago(self.second)
             case "in":
                 return f"in {span(self.second - time.time())}"
-            case "at":
+            case "at" | "exact":
                 return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.second))
 
 

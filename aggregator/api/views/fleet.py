@@ -72,8 +72,10 @@ def end_of_work(progress: Progress) -> str:
     runs = f"{plural(work.runs, 'run')} of fine-tuning"
     if work.left_s is None:
         return f"Still to do: {runs}. The end is known once a step has been timed."
+    left_s = max(work.left_s, progress.left_s or 0.0)
+    when = "within a minute" if left_s < 60 else f"in about {span(left_s)}"
     rests = f", and {span(work.rest_s)} of rest" if work.rest_s >= 1 else ""
-    return f"All work should end in about {span(max(work.left_s, 1))}: {runs}{rests}."
+    return f"All work should end {when}: {runs}{rests}."
 
 
 def _time_left(left_s: float | None) -> str:

@@ -45,7 +45,7 @@ _ONLY_COMMON: Final = "*"
 def installation_table(rows: Sequence[InstallationView]) -> Table[InstallationView]:
     columns: list[Column[InstallationView]] = [
         Column("device", lambda row: row.device),
-        Column("since", lambda row: Time(row.installed_at, "at")),
+        Column("since", lambda row: Time(row.installed_at, "exact")),
         Column("version", lambda row: "" if row.version is None else str(row.version), is_number=True),
         Column("rung", lambda row: row.name),
         Column("SHA-256", short_digest),

@@ -37,6 +37,7 @@
     for: (at, now) => span(now - at),
     until: (at, now) => span(at - now),
     at: (at) => brief.format(at * 1000),
+    exact: (at) => exact.format(at * 1000),
   };
 
   function writeTimes() {

@@ -64,9 +64,11 @@ def test_it_is_not_up_to_date_until_new_labels_are_learned_and_installed(open_fl
 
 
 @pytest.mark.scenario
-def test_the_end_of_all_runs_and_rests_is_foreseen(open_fleet: Opener) -> None:
+@pytest.mark.parametrize("share", [0.25, 0.7])
+def test_the_end_of_all_runs_and_rests_is_foreseen(open_fleet: Opener, share: float) -> None:
+    """With short rests, the lower rung's second run interrupts the top rung's first."""
     right = {"W8A8": (80, 85, 86), "W4A4": (70, 76, 77), "W1A4": (50,)}
-    ladder = Ladder.of(open_fleet, right, "ab", passes_per_picture=3.0, batch=8, training_share=0.25)
+    ladder = Ladder.of(open_fleet, right, "ab", passes_per_picture=3.0, batch=8, training_share=share)
     ladder.budget("a", 60)
     fleet = ladder.fleet
     ends = []
