@@ -18,7 +18,7 @@ from bitfleet.common.spelling import spell
 from bitfleet.protocol.classifier.class_names import quoted
 
 _ENDED: Final = "has ended, because a forgotten device taught that version"
-_AFTER_END: Final = "Its devices get newer versions meanwhile. Pin one of those, or unpin to accept that."
+_AFTER_END: Final = "Its devices get each new version that is not withheld. Pin one of those, or unpin to accept that."
 
 
 def problems(session: JobSession, context: JobContext, *, is_leaf: bool) -> Iterator[Problem]:

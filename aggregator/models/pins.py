@@ -1,6 +1,6 @@
 """Make pins from versions, and read those that are stored. `aggregator.scheduler.pinning` sets them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from sqlalchemy import func, select, update
@@ -10,7 +10,16 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import forgotten, versions
-from bitfleet.aggregator.planner.pins import Arrival, Pin, PinnedFile, Scope, decode_pin, encode_pin, strongest_pin
+from bitfleet.aggregator.planner.pins import (
+    Arrival,
+    Pin,
+    PinnedFile,
+    Scope,
+    decode_pin,
+    encode_pin,
+    has_lost_pin,
+    strongest_pin,
+)
 from bitfleet.aggregator.storage import entries, stored_devices, stored_models
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.store import JobSession
@@ -204,6 +213,22 @@ def end_taught(session: JobSession) -> int:
     if count:
         store_shared(session, after)
     return count
+
+
+def keeps_file_instead_of(session: JobSession, device: Device, version: int) -> bool:
+    """Whether a device that was pinned waits for the successor of a withheld version. Older agents report no pin."""
+    if device.pinned_version is not None or not device.model_digest:
+        return False
+    was_pinned = device.holds_pin or has_lost_pin(device.pin, device.group, shared(session))
+    return was_pinned and forgotten.is_withheld(session, session.get_one(Model, version))
+
+
+def names_keeping_file_instead_of(session: JobSession, names: Sequence[str], version: int) -> set[str]:
+    """Name those of the devices for which `keeps_file_instead_of` is true."""
+    if not names or not forgotten.is_withheld(session, session.get_one(Model, version)):
+        return set()
+    rows = (row for portion in devices.by_id_in_portions(session, names) for row in portion)
+    return {row.id for row in rows if keeps_file_instead_of(session, row, version)}
 
 
 def names_with_forgotten_pin(session: JobSession) -> list[str]:

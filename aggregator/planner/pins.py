@@ -99,9 +99,18 @@ class Arrival:
 
 def strongest_pin(own: Pin | None, group: str, shared: Mapping[str, Pin]) -> tuple[Scope, Pin] | None:
     """Return the pin that decides for a device. `shared` has those of its job and of the job's groups."""
+    return next(((scope, pin) for scope, pin in _set_for(own, group, shared) if not pin.is_forgotten), None)
+
+
+def has_lost_pin(own: Pin | None, group: str, shared: Mapping[str, Pin]) -> bool:
+    """Whether the pin that would decide for a device has ended."""
+    return next((pin.is_forgotten for _, pin in _set_for(own, group, shared)), False)
+
+
+def _set_for(own: Pin | None, group: str, shared: Mapping[str, Pin]) -> list[tuple[Scope, Pin]]:
     of_group = shared.get(group) if group else None
     pins = {Scope.DEVICE: own, Scope.GROUP: of_group, Scope.JOB: shared.get(JOB)}
-    return next(((scope, pin) for scope, pin in pins.items() if pin and not pin.is_forgotten), None)
+    return [(scope, pin) for scope, pin in pins.items() if pin]
 
 
 @dataclass(frozen=True, slots=True)

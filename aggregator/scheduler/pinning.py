@@ -5,7 +5,7 @@ from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.models import exports, pins, versions
 from bitfleet.aggregator.planner.pins import Pin
 from bitfleet.aggregator.scheduler import decisions
-from bitfleet.aggregator.scheduler.ladder import requests
+from bitfleet.aggregator.scheduler.ladder import forgetting, requests
 from bitfleet.aggregator.scheduler.leaf_ladder import model_of
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
@@ -45,6 +45,8 @@ def is_spreading(session: JobSession) -> bool:
 
 def follow_root(context: JobContext, state: JobState) -> bool:
     """Adopt the root's pins, and the old versions that they name. Return whether anything has changed."""
+    if any(pin.is_forgotten for pin in state.pins.values()):  # their devices must not get a withheld version
+        forgetting.follow_root(context, state.forgotten)
     with context.store.reading() as session:
         wanted = {group: pins.ended_if_taught(session, pin) for group, pin in state.pins.items()}
         missing = [version for version in state.pinned if _must_add(session, state, version)]

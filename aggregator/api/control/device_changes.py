@@ -292,9 +292,8 @@ def _losses(session: JobSession, fleet: FleetContext, ids: Sequence[str]) -> Ite
         is_from_scratch = not versions.current(session).backbone
         losses = outcomes.forgetting_losses(rungs, max(first, 1), who=who, is_from_scratch=is_from_scratch)
         if ended := sorted({file.version for file in pins.all_files(session) if file.version >= first}):
-            losses.append(
-                f"The pins to version {some_of(list(map(str, ended)))} end, and their devices get other ones."
-            )
+            afterwards = outcomes.after_ended_pins(is_from_scratch=is_from_scratch)
+            losses.append(f"The pins to version {some_of(list(map(str, ended)))} end. {afterwards}")
         if forgetting.waits_for_resume(session):
             losses.append(outcomes.FORGETTING_WAITS)
         yield from (f"Job {name}: {loss}" if len(fleet.jobs) > 1 else loss for loss in losses)

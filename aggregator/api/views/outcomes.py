@@ -143,6 +143,13 @@ def forgetting_losses(rungs: Sequence[str], first_version: int | None, *, who: s
     return losses
 
 
+def after_ended_pins(*, is_from_scratch: bool) -> str:
+    """A model from scratch keeps what it has learned, so its devices have nothing to wait for."""
+    if is_from_scratch:
+        return "Their devices get the current version."
+    return "Their devices keep their files until there is a version that no forgotten device has taught."
+
+
 def device_forgotten(device: str, answer: ForgottenView) -> Outcome:
     notes = []
     if answer.pictures:
@@ -157,7 +164,8 @@ def device_forgotten(device: str, answer: ForgottenView) -> Outcome:
         if answer.before is not None:
             notes.append(f"To undo that too, restore an earlier version: {spell('restore')} {answer.before}")
     if answer.ended_pins:
-        notes.append(f"This ends {plural(answer.ended_pins, 'pin')} to those versions: their devices get other ones.")
+        afterwards = after_ended_pins(is_from_scratch=bool(answer.trained_rounds))
+        notes.append(f"This ends {plural(answer.ended_pins, 'pin')} to those versions. {afterwards}")
     return Outcome(f"{device} is removed from the fleet.", FORGETTING_WAITS if answer.waits_for_resume else "", notes)
 
 

@@ -157,8 +157,9 @@ def test_forgetting_ends_a_pin_and_says_so_until_it_is_removed(ladder: Ladder, h
     said(http, "job pin")
     said(http, "device pin a")
     preview = http.post("/api/v1/bulk/revoke", json={"devices": ["b"], "forget": True, "dry_run": True}).json()
-    assert any(f"pins to version {old} end" in warning for warning in preview["warnings"])
-    assert "This ends 2 pins" in said(http, "device forget b")
+    kept = "Their devices keep their files until there is a version that no forgotten device has taught."
+    assert f"The pins to version {old} end. {kept}" in preview["warnings"]
+    assert f"This ends 2 pins to those versions. {kept}" in said(http, "device forget b")
     assert f"The job is no longer held at version {old}" in said(http, "status")
     ended = [each for each in http.get("/api/v1/problems").json()["problems"] if each["kind"] == "pin-ended"]
     assert len(ended) == 2

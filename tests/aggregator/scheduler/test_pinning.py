@@ -7,13 +7,14 @@ import pytest
 from support.fleets.fleet import JOB as FROM_SCRATCH
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.pinned_fleet import learn_labels, pinnable_ladder
 from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.api.control import device_changes, fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health.maintenance import retention
-from bitfleet.aggregator.models import exports, pins
+from bitfleet.aggregator.models import exports, forgotten, pins
 from bitfleet.aggregator.planner.pins import JOB, LATEST, Arrival, Pin
 from bitfleet.aggregator.planner.rungs.reasons import Code
 from bitfleet.aggregator.rounds import activity, rollback
@@ -21,7 +22,7 @@ from bitfleet.aggregator.rounds.rollback import Restored
 from bitfleet.aggregator.scheduler import decisions, pinning
 from bitfleet.aggregator.storage import backup
 from bitfleet.aggregator.storage.blobs import Keep
-from bitfleet.aggregator.storage.tables import Device
+from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.common.progress import ignore
 from bitfleet.protocol.wire.messages import ModelOffer
 from bitfleet.protocol.wire.tasks import PINS
@@ -231,6 +232,37 @@ def test_forgetting_a_device_ends_the_pins_that_it_has_taught(ladder: Ladder) ->
         assert (pins.shared(session)[JOB].is_forgotten, pins.names_with_forgotten_pin(session)) == (True, ["a"])
     with pytest.raises(CommandRefused, match="has learned from a device that was forgotten"):
         pin_job(ladder.fleet, taught)
+
+
+def test_a_device_whose_pin_has_ended_gets_no_withheld_version(ladder: Ladder) -> None:
+    tested = files(ladder, "ac")
+    pin_job(ladder.fleet)
+    learn(ladder)
+    fleet_commands.pause(ladder.fleet.context)
+    fleet_commands.forget(ladder.fleet.shared, "b")
+    del ladder.fleet.devices["b"]
+    ladder.rest()
+    ladder.fleet.devices["c"].say_birth()
+    pin_device(ladder.fleet, "a", LATEST)
+    ladder.rest()
+    assert files(ladder, "ac") == tested
+    fleet_commands.resume(ladder.fleet.context)
+    ladder.rest()
+    assert [version_of(ladder, name) for name in "ac"] == [ladder.released(rung).version for rung in ("W8A8", "W4A4")]
+
+
+def test_nor_does_it_get_a_new_classifier_on_layers_that_the_forgotten_device_has_tuned(open_fleet: Opener) -> None:
+    ladder = pinnable_ladder(open_fleet)
+    pin_job(ladder.fleet)
+    learn_labels(ladder)
+    ladder.models["a"].clear()
+    fleet_commands.forget(ladder.fleet.shared, "b")
+    del ladder.fleet.devices["b"]
+    ladder.rest()
+    with ladder.fleet.context.store.reading() as session:
+        installed = [session.get_one(Model, offer.version) for offer in ladder.models["a"]]
+        assert not any(forgotten.is_withheld(session, row) for row in installed)
+    assert version_of(ladder, "a") == ladder.released().version
 
 
 @pytest.mark.parametrize(("version", "why"), [(0, "knows no classes"), (-1, "not known"), (2**70, "not known")])
