@@ -135,16 +135,19 @@ class Hold:
         return self.pin.files.get(kept, PinnedFile(self.pin.version, ""))
 
 
-def hold_of(pin: Pin, device: DeviceState, possible: Collection[str], earlier_rung: str) -> Hold:
+def hold_of(pin: Pin, device: DeviceState, possible: Collection[str], earlier_rung: str, tried_rung: str) -> Hold:
     """Choose among the `possible` rungs of a pin: those that the job can plan for, and that the device can run.
 
     `earlier_rung` is the one that the device ran when the pin's versions were the newest; empty if that is not known.
+    `tried_rung` is the one at which it has run the pinned version itself, if it is to return there.
     """
     if device.fixed_rung in possible:
         return Hold(pin, (device.fixed_rung,))
     free = Hold(pin, tuple(possible), is_untimed=not device.info.costs)
     if device.choice.is_untimed:
         return free
+    if tried_rung in possible:
+        return Hold(pin, (tried_rung,))
     if held := pin.rung_of(device.pinned_digest):
         return Hold(pin, (held,) if held in possible else ())
     own = earlier_rung if earlier_rung in possible else device.precision

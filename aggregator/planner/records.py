@@ -373,6 +373,7 @@ class DeviceChoice(Record):
         wants: the rungs that it runs or waits for, separated by spaces.
         waits_since: from when it has kept its rung only because the next one is being prepared.
         is_untimed: whether its rung under a pin is a guess, and is chosen again once it has timed a model.
+        pinned_to: the version of the pin under which its rung was chosen.
         backends: the backend for each precision; `backend` is that of the chosen one.
         most_per_day: how many pictures its camera can afford; 0 for all. Only older agents take it as a limit.
         program, fleet: the solver's result and the fleet's limits, if devices were decided together.
@@ -398,6 +399,7 @@ class DeviceChoice(Record):
     wants: str = ""
     waits_since: float = 0.0
     is_untimed: bool = False
+    pinned_to: int | None = None
     savings: Sequence[Saving] = _list_of(Saving.view)
     ways: Sequence[TrainingPlan] = _list_of(TrainingPlan.view)
     backends: Mapping[str, str] = _EMPTY

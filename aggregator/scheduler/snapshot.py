@@ -295,7 +295,9 @@ def _read_holds(session: JobSession, job: Job, rows: Sequence[Device]) -> dict[s
     for row in rows:
         if pin := pins.holding(session, row):
             possible = [rung for rung in pin.files if requests.can_be_given(job, row, rung)]
-            holds[row.id] = hold_of(pin, row, possible, _earlier_rung(session, pin, row))
+            holds[row.id] = hold_of(
+                pin, row, possible, _earlier_rung(session, pin, row), _tried_rung(session, pin, row)
+            )
     return holds
 
 
@@ -305,6 +307,15 @@ def _earlier_rung(session: JobSession, pin: Pin, row: Device) -> str:
         return ""
     newest = max(file.version for file in pin.files.values())
     return stored_installations.rung_until(session, row, newest)
+
+
+def _tried_rung(session: JobSession, pin: Pin, row: Device) -> str:
+    """It matters only when the pin is new to a device. Pinning the latest versions must not move one that runs them."""
+    assert pin.version is not None
+    is_up_to_date = row.pinned_version is None and pin.rung_of(row.model_digest)
+    if len(pin.files) == 1 or row.choice.pinned_to == pin.version or is_up_to_date:
+        return ""
+    return stored_installations.rung_of_version(session, row, pin.version)
 
 
 def _read_ladder_menu(

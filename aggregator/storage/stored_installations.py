@@ -88,5 +88,14 @@ def digests_of_version(session: Session, device: str, job: str, version: int) ->
 
 def rung_until(session: Session, device: Device, version: int) -> str:
     """Return the rung of the last file that a device has run, among those up to a version. Empty if there is none."""
-    rungs = select(Installation.rung).filter_by(device=device.id, job=device.job).where(Installation.version <= version)
+    return _last_rung(session, device, Installation.version <= version)
+
+
+def rung_of_version(session: Session, device: Device, version: int) -> str:
+    """Return the rung at which a device has last run a version. Empty if it never has."""
+    return _last_rung(session, device, Installation.version == version)
+
+
+def _last_rung(session: Session, device: Device, among: ColumnElement[bool]) -> str:
+    rungs = select(Installation.rung).filter_by(device=device.id, job=device.job).where(among)
     return session.scalar(rungs.order_by(Installation.number.desc()).limit(1)) or ""

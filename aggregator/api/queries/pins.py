@@ -2,7 +2,8 @@
 
 from collections import defaultdict
 
-from bitfleet.aggregator.api.views.pins import DevicePin, PinsView, SharedPin, owner
+from bitfleet.aggregator.api.queries import rung_namer_at, view
+from bitfleet.aggregator.api.views.pins import DevicePin, PinnedVersion, PinsView, SharedPin, owner
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import pins
 from bitfleet.aggregator.planner.pins import Pin
@@ -18,6 +19,10 @@ def pins_view(session: JobSession, context: JobContext) -> PinsView:
         devices=sum(each.devices for each in arrivals),
         arrived=sum(each.arrived for each in arrivals),
         offline=sum(each.offline for each in arrivals),
+        versions=[
+            view(PinnedVersion, each, rung=rung_namer_at(session, context.job, each.version)(each.rung))
+            for each in arrivals
+        ],
         is_spreading=bool(arrivals or pins.shared(session)) and pinning.is_spreading(session),
     )
 

@@ -66,6 +66,15 @@ class SharedPin(View):
     has_ended: bool = Field(default=False, description="a forgotten device taught that version, so nothing is held")
 
 
+class PinnedVersion(View):
+    """The devices that are held at one version and rung."""
+
+    version: int
+    rung: str
+    devices: int
+    arrived: int = Field(description="how many of them run it")
+
+
 class PinsView(View):
     """What is pinned in a job. The numbers of devices include those with their own pins, and those of leaves."""
 
@@ -73,6 +82,7 @@ class PinsView(View):
     devices: int = Field(default=0, description="how many devices are held at a version")
     arrived: int = Field(default=0, description="how many of them run it")
     offline: int = Field(default=0, description="how many of the others are offline")
+    versions: list[PinnedVersion] = Field(default=[], description="the same devices by their file, oldest first")
     is_spreading: bool = Field(default=False, description="a large job is still passing on a change")
 
     @property
@@ -102,7 +112,16 @@ def describe_arrival(pins: PinsView) -> str:
     if not pins.devices:
         return ""
     offline = f"; {pins.offline:,} {'is' if pins.offline == 1 else 'are'} offline" if pins.offline else ""
-    return f"The pinned version has arrived on {share_of(pins.arrived, pins.devices, 'pinned device')}{offline}."
+    share = share_of(pins.arrived, pins.devices, "pinned device")
+    asked = {pin.version for pin in pins.shared if pin.version is not None and not pin.has_ended}
+    if len(asked | {each.version for each in pins.versions}) <= 1:
+        return f"The pinned version has arrived on {share}{offline}."
+    files = ", ".join(map(_describe_version, pins.versions))
+    return f"A pinned version has arrived on {share}{offline}: {files}."
+
+
+def _describe_version(held: PinnedVersion) -> str:
+    return f"version {held.version} ({held.rung}) on {held.arrived:,} of {held.devices:,}"
 
 
 def pin_sentences(pins: PinsView) -> list[str]:

@@ -150,6 +150,7 @@ def choose_rungs(fleet: RungSnapshot) -> list[Assignment]:
 def _as_pinned(decision: Decision, member: Member, device: DeviceState, hold: Hold) -> Decision:
     option = decision.option
     file = hold.file_for(device, str(option.precision))
+    decision = with_choice(decision, DeviceChoice(pinned_to=hold.pin.version))
     if hold.is_untimed:
         decision = with_choice(decision, DeviceChoice(is_untimed=True))
     reason = Reason(Code.PINNED if file.digest else Code.PINNED_WITHOUT_FILE)

@@ -12,6 +12,8 @@ from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.api.control import device_changes, fleet_commands
+from bitfleet.aggregator.api.queries.pins import pins_view
+from bitfleet.aggregator.api.views.pins import describe_arrival
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.models import exports, forgotten, pins
@@ -146,6 +148,39 @@ def test_a_rollback_returns_a_device_to_the_rung_that_it_had(ladder: Ladder) -> 
     pin_job(ladder.fleet, version)
     ladder.rest()
     assert files(ladder) == tested
+
+
+def test_a_device_that_has_tried_the_pinned_version_gets_it_again(ladder: Ladder) -> None:
+    pin_job(ladder.fleet)
+    learn(ladder)
+    tried = ladder.released("W4A4").version
+    for pin in (tried, None):
+        pin_device(ladder.fleet, "b", pin)
+        ladder.rest()
+    assert ladder.runs("b") == "W8A8"
+    pin_job(ladder.fleet, tried)
+    ladder.rest()
+    assert version_of(ladder, "b") == tried
+    with ladder.fleet.context.store.reading() as session:
+        sentence = describe_arrival(pins_view(session, ladder.fleet.context))
+    top, lower = map(ladder.fleet.job.rung_name, ("W8A8", "W4A4"))
+    assert sentence.endswith(
+        f"version {version_of(ladder, 'a')} ({top}) on 1 of 1, version {tried} ({lower}) on 2 of 2."
+    )
+
+
+def test_pinning_the_newest_version_does_not_move_a_device_that_has_left_its_rung(ladder: Ladder) -> None:
+    ladder.budget("b", 60)
+    ladder.rest()
+    left = version_of(ladder, "b")
+    ladder.budget("b", 1000)
+    ladder.rest()
+    running = files(ladder)
+    assert (pin_job(ladder.fleet).version, ladder.runs("b")) == (left, "W8A8")
+    learn(ladder)
+    ladder.budget("b", 900)
+    ladder.rest()
+    assert files(ladder) == running
 
 
 def test_a_restored_backup_has_the_pins_and_their_files(ladder: Ladder, tmp_path: Path) -> None:
