@@ -1,8 +1,8 @@
 """The Models page: rungs or versions with their files and accuracy, fine-tuning runs, and what has changed."""
 
 from bisect import bisect_left
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import median_low
 from typing import Final
 
@@ -154,12 +154,22 @@ def ladder_chart(ladder: LadderView, least_rungs: int = 1) -> Variables | None:
         "kind": "ladder",
         "rungs": [{"name": rung.name, "mj": rung.picture_mj, "accuracy": measured[rung.precision]} for rung in rungs],
         "devices": [
-            {**dot, "accuracy": measured[rung.precision]}
-            for rung in rungs
-            for dot in _dots([place for place in ladder.devices if place.precision == rung.precision])
+            dot for rung in rungs for dot in _dots_of_rung(ladder, rung.precision, measured[rung.precision], basis)
         ],
         "budgets": [{"name": f"budget of {device}", "mj": mj} for mj, device in sorted(owners.items())[:_BUDGETS]],
     }
+
+
+def _dots_of_rung(ladder: LadderView, rung: str, newest: float, basis: str) -> Iterator[Variables]:
+    """A pinned device has the accuracy of its own version. It is left out unless that is measured on the `basis`."""
+    by_accuracy = defaultdict[float, list[PlaceView]](list)
+    for place in (place for place in ladder.devices if place.precision == rung):
+        if place.pinned_version is None:
+            by_accuracy[newest].append(place)
+        elif place.pinned_accuracy and place.pinned_accuracy.applies_to == basis:
+            by_accuracy[place.pinned_accuracy.value].append(place)
+    for accuracy, places in by_accuracy.items():
+        yield from ({**dot, "accuracy": accuracy} for dot in _dots(places))
 
 
 def _dots(places: Sequence[PlaceView]) -> list[Variables]:

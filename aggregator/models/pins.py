@@ -172,6 +172,21 @@ def holding(session: JobSession, device: Device) -> Pin | None:
     return found[1] if found and found[1].version is not None else None
 
 
+def is_or_was_pinned(session: JobSession, device: Device) -> bool:
+    """Whether a device may still run the file of a pin. Older agents do not report that."""
+    if device.pinned_version is not None or device.holds_pin:
+        return True
+    return has_lost_pin(device.pin, device.group, shared(session))
+
+
+def held_version(session: JobSession, device: Device) -> Model | None:
+    """Return the version that such a device runs, or is to get first. None for any other device."""
+    if not is_or_was_pinned(session, device):
+        return None
+    number = stored_models.newest_with_file(session, device.model_digest or device.pinned_digest)
+    return None if number is None else session.get(Model, number)
+
+
 def is_outdated(session: JobSession, device: Device) -> bool:
     """Whether a device's file was chosen under another pin, as after it has joined another group."""
     pin = holding(session, device)
@@ -216,11 +231,10 @@ def end_taught(session: JobSession) -> int:
 
 
 def keeps_file_instead_of(session: JobSession, device: Device, version: int) -> bool:
-    """Whether a device that was pinned waits for the successor of a withheld version. Older agents report no pin."""
+    """Whether a device that was pinned waits for the successor of a withheld version."""
     if device.pinned_version is not None or not device.model_digest:
         return False
-    was_pinned = device.holds_pin or has_lost_pin(device.pin, device.group, shared(session))
-    return was_pinned and forgotten.is_withheld(session, session.get_one(Model, version))
+    return is_or_was_pinned(session, device) and forgotten.is_withheld(session, session.get_one(Model, version))
 
 
 def names_keeping_file_instead_of(session: JobSession, names: Sequence[str], version: int) -> set[str]:

@@ -12,7 +12,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.api.queries import ALL, Page, Window, page_of, view
 from bitfleet.aggregator.api.queries.energy import spent_in_a_day_mj
 from bitfleet.aggregator.api.queries.members import device_agent_view
-from bitfleet.aggregator.api.queries.models import accuracy_on, device_gain, model_on
+from bitfleet.aggregator.api.queries.models import accuracies_for, accuracy_on, device_gain, model_on
 from bitfleet.aggregator.api.queries.pins import device_pin
 from bitfleet.aggregator.api.queries.rounds import update_bytes
 from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView, Live, Quarantine, Receipt
@@ -22,7 +22,7 @@ from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health.problem import limit_remedy
 from bitfleet.aggregator.health.reading import last_updates
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.models import deployed, evaluation
+from bitfleet.aggregator.models import deployed
 from bitfleet.aggregator.models.deployed import MOST_GAINING_DEVICES
 from bitfleet.aggregator.planner import budgets, round_cost, team
 from bitfleet.aggregator.planner.budgets import used_day
@@ -182,7 +182,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> Device
         turns=flipping.describe_job(session, context),
         model=model,
         accuracy=accuracy_on(session, row, model),
-        rung_accuracies=evaluation.of_rungs(session, context),
+        rung_accuracies=accuracies_for(session, context, row),
         not_fine_tuning=trainers.why_left_out(session, row, context.job.rung_name),
         receipts=[view(Receipt, update) for update in session.scalars(newest)],
         refusals={count.refusal: count.count for count in counts},

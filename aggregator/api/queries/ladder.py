@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from contextlib import suppress
+from functools import cache, partial
 from statistics import median
 from typing import Final
 
@@ -11,8 +12,9 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.api.views.models import LadderView, PlaceView, RungView
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.models import deployed, evaluation, exports, versions
+from bitfleet.aggregator.models import deployed, evaluation, exports, pins, versions
 from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.records import Alternative
 from bitfleet.aggregator.scheduler.ladder import activity, flipping, requests, status
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -43,11 +45,13 @@ def ladder_view(
     places = []
     sample = session.scalars(rows).all()
     runs = deployed.precisions(session, sample)
+    accuracy_of = cache(partial(evaluation.accuracy_of, session, context))
     for row in sample:
         for need in row.choice.alternatives:
             costs[need.precision].append(need)
         if running := row.choice.alternative(runs[row.id]) or row.choice.alternative(row.precision):
-            places.append(_place(row, running))
+            held = pins.held_version(session, row)
+            places.append(_place(row, running, held, accuracy_of(held) if held else None))
     counts = Counter(session.scalars(select(Device.precision).where(members)))
     statuses = status.of_rungs(session, job, requests.unlisted_rungs(session, job))
     accuracies = evaluation.of_rungs(session, context)
@@ -99,7 +103,7 @@ def _model_labelled(session: JobSession, context: JobContext, version: int) -> i
     return 0
 
 
-def _place(row: Device, need: Alternative) -> PlaceView:
+def _place(row: Device, need: Alternative, held: Model | None, held_accuracy: ModelAccuracy | None) -> PlaceView:
     for_pictures_j = budgets.for_answers_j(row)
     pictures = row.choice.inferences_per_day
     reading_mj = budgets.reading_mj_of(row, need)
@@ -113,4 +117,6 @@ def _place(row: Device, need: Alternative) -> PlaceView:
         budget_mj=None if allowed_mj is None else max(0.0, allowed_mj - reading_mj),
         picture_mj=need.energy_mj + reading_mj,
         picture_budget_mj=allowed_mj,
+        pinned_version=held.version if held else None,
+        pinned_accuracy=held_accuracy,
     )

@@ -28,6 +28,7 @@ from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import backbone, classes, deployed, evaluation, exports, forgotten, pins, versions
 from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.models.evaluation import Evaluation, fine_tuned_without
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds.kinds import masked_solve
 from bitfleet.aggregator.rounds.rollback import Restored, what_was_restored, why_not_restorable
@@ -207,6 +208,18 @@ def accuracy_on(session: JobSession, device: Device, model: RunningModel | None)
     if model is None or model.accuracy_record is None:
         return ""
     return deployed.describe_accuracy_on(device, session.get_one(Model, model.version), model.accuracy_record)
+
+
+def accuracies_for(session: JobSession, context: JobContext, device: Device) -> dict[str, ModelAccuracy]:
+    """Return the accuracy of the file that a device has or would get at each rung."""
+    if pin := pins.holding(session, device):
+        rows = {rung: session.get(Model, file.version) for rung, file in pin.files.items()}
+        figures = {rung: evaluation.accuracy_of(session, context, row) for rung, row in rows.items() if row}
+    else:
+        figures = dict(evaluation.of_rungs(session, context))
+    if held := pins.held_version(session, device):
+        figures[held.rung] = evaluation.accuracy_of(session, context, held)
+    return {rung: figure for rung, figure in figures.items() if figure}
 
 
 # --- what the fleet adds ---

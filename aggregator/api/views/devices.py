@@ -154,7 +154,7 @@ class DeviceDetail(DeviceView):
     turns: str = Field(default="", description="which flips the job learns from, in words")
     model: RunningModel | None = Field(default=None, description="what it runs; null without a ladder")
     accuracy: str = Field(default="", description="of that model on this device and in the fleet, in words")
-    rung_accuracies: dict[str, ModelAccuracy] = Field(default={}, description="as in the ladder")
+    rung_accuracies: dict[str, ModelAccuracy] = Field(default={}, description="as in the ladder, or of its pin's files")
     not_fine_tuning: str = Field(default="", description="why it was left out of fine-tuning; empty if it was not")
     receipts: list[Receipt]
     refusals: dict[str, int] = Field(description="number of rejections by stable code")

@@ -247,6 +247,12 @@ class PlaceView(View):
     budget_mj: float | None = Field(description="what its budget allows for one inference; null on mains power")
     picture_mj: float = Field(default=0.0, description="of a whole picture, with reading it")
     picture_budget_mj: float | None = Field(default=None, description="what its budget allows for that")
+    pinned_version: int | None = Field(
+        default=None, description="what it runs under a pin; null if it follows the latest"
+    )
+    pinned_accuracy: ModelAccuracy | None = Field(
+        default=None, description="of that version; null until it is measured"
+    )
 
 
 class LadderView(View):

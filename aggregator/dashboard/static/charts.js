@@ -149,7 +149,7 @@ function ladder({ rungs, devices, budgets }, chart) {
     tooltip: named,
   });
   const x = axis({ min: 0, max: widest }, { formatter: "{value} mJ", showMaxLabel: false });
-  const y = percentAxis("", rungs.map(({ accuracy }) => accuracy));
+  const y = percentAxis("", [...rungs, ...devices].map(({ accuracy }) => accuracy));
   return { x, y, series: [steps, dots, ...limits], trigger: "item" };
 }
 

@@ -1,5 +1,7 @@
 """An owner signs off a model from the page alone, in a real browser."""
 
+import json
+
 import pytest
 from playwright.sync_api import expect
 from served import PHONE, Served, Window
@@ -107,3 +109,31 @@ def test_a_rollback_that_waits_for_a_device_says_so_until_it_has_arrived(ladder:
         ladder.step()
     window.sees("has arrived on 2 of 2 pinned devices")
     assert runs(ladder) == {"a": untuned, "b": untuned}
+
+
+def test_a_pinned_device_is_shown_with_the_accuracy_of_its_own_version(ladder: Ladder, show) -> None:
+    server, window = show(ladder.fleet, "/models")
+    untuned = next(each for each in server.get("/models") if each["exports"] and not each["trained_in"])
+    server.api.post(f"/models/{untuned['version']}/rollback").raise_for_status()
+    deliver(server, ladder)
+    own = untuned["accuracy_record"]["value"]
+    window.open("/devices/a")
+    chart = json.loads(window.page.locator("[data-chart*=ladder]").get_attribute("data-chart"))
+    assert own not in [rung["accuracy"] for rung in chart["rungs"]]
+    assert [dot["accuracy"] for dot in chart["devices"]] == [own]
+    assert server.get("/devices/a")["rung_accuracies"]["W8A8"]["value"] == own
+    window.open("/models")
+    expect(window.page.locator("#rungs")).to_contain_text(f"2 on version {untuned['version']}")
+
+
+def test_models_says_that_forgetting_has_ended_the_pin_and_withheld_its_version(ladder: Ladder, show) -> None:
+    old = ladder.released().version
+    server, window = show(ladder.fleet, "/models")
+    window.ask("Pin the job")
+    window.confirm()
+    expect(window.notice).to_contain_text("The job is pinned")
+    server.api.post("/bulk/revoke", json={"devices": ["b"], "forget": True}).raise_for_status()
+    window.open(f"/models?version={old}")
+    expect(window.page.locator("#pins")).to_contain_text(f"no longer held at version {old}")
+    expect(window.page.locator("#pins")).not_to_contain_text("follows the latest")
+    expect(window.page.locator("#version")).to_contain_text("This version is withheld")
