@@ -224,7 +224,7 @@ def test_keeping_backbones_for_another_time_breaks_a_guarantee(
 
 @pytest.mark.slow
 def test_choosing_a_pinned_devices_rung_by_its_budget_breaks_a_guarantee(shop: Workshop, monkeypatch) -> None:
-    monkeypatch.setattr(snapshot, "hold_of", lambda pin, _device, possible, _rung: Hold(pin, tuple(possible)))
+    monkeypatch.setattr(snapshot, "hold_of", lambda pin, _device, possible, *_rungs: Hold(pin, tuple(possible)))
     assert history.replay(shop, "start two-rungs; pin-job main now; budget oak 60; wait 70").code == Code.PIN_BROKEN
 
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal
 
-from pydantic import ConfigDict, Field
+from pydantic import BeforeValidator, ConfigDict, Field
 
 from bitfleet.aggregator.api.views import View
 from bitfleet.aggregator.api.views.members import Label
@@ -12,7 +12,9 @@ from bitfleet.common.number_formats import plural
 
 LATEST: Final = "latest"
 """Typed instead of a version, it lets a device or a group follow the latest one under a pin above it."""
-Version = Annotated[int, Field(ge=0, lt=1 << 31, strict=True)] | Literal["latest"]
+_WHOLE: Final = BeforeValidator(lambda value: int(value) if isinstance(value, float) and value.is_integer() else value)
+"""JSON Schema counts 38.0 as an integer."""
+Version = Annotated[int, Field(ge=0, lt=1 << 31, strict=True), _WHOLE] | Literal["latest"]
 _OWNERS: Final = {"device": "its own pin", "group": "its group's pin", "job": "the job's pin"}
 
 

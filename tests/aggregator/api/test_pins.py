@@ -169,6 +169,14 @@ def test_forgetting_ends_a_pin_and_says_so_until_it_is_removed(ladder: Ladder, h
     assert "pin-ended" not in problems(http)
 
 
+def test_a_version_may_be_any_integer_of_json(ladder: Ladder, http: httpx.Client) -> None:
+    def status_for(version: object) -> int:
+        change = {"action": "pin", "version": version}
+        return http.post("/api/v1/bulk/change", json={"devices": ["a"], "change": change}).status_code
+
+    assert [status_for(each) for each in (float(ladder.released().version), 1.5, True)] == [200, 422, 422]
+
+
 def test_restoring_says_what_it_has_restored(ladder: Ladder, http: httpx.Client) -> None:
     old = ladder.released().version
     learn_labels(ladder)
