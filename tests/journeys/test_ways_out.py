@@ -73,8 +73,6 @@ def take_from_fleet(http, device: str) -> set[str]:
     typed(f"export --rung {rung} --out out/rung")
     typed("model list --download out/download")
     typed(f"agent save-model out/saved.onnx --state {device}")
-    saved = sha256((OUT / "saved.onnx").read_bytes()).hexdigest()
-    eventually(lambda: saved in {each.sha256 for each in bitfleet.connect().installations(device)}, "its entry")
     for weights in OUT.glob("download/weights-*.bf"):
         (model,) = OUT.glob(f"download/{weights.stem.replace('weights', 'model')}-*.onnx")
         typed(f"model check {model} --weights {weights}")
@@ -105,6 +103,8 @@ def test_learning_and_a_fleet_that_starts_from_it(network, tmp_path):
         with agent(tmp_path / "door", *joining, "--data", tmp_path / "pictures", "--meter", "none"):
             eventually(lambda: http.get("/api/v1/devices/door").json().get("model_version"), "a model", within_s=300)
             ways |= take_from_fleet(http, "door")
+            saved = sha256((OUT / "saved.onnx").read_bytes()).hexdigest()
+            eventually(lambda: saved in {each.sha256 for each in bitfleet.connect().installations("door")}, "its entry")
             if not is_frozen:
                 typed("export --precision fp32 --out out/floats")
                 ways.add("floats")
@@ -133,6 +133,8 @@ def test_what_an_earlier_release_has_stored(tmp_path):
     unpack("2db4d125/patches.tar.xz", tmp_path)
     with serve(tmp_path) as (_, http):
         ways = take_from_file("model.onnx", ONE_TARGET_PER_FORM) | take_from_fleet(http, "kitchen")
+        (entry,) = bitfleet.connect().installations("kitchen")  # its agent does not run, so it reports nothing
+        assert (tmp_path / "kitchen" / "models" / f"{entry.common_sha256}.onnx").exists()
     typed("export --rung W4A8@32 --out out/stopped")
     typed("learn pictures --start model.onnx --rung W8A8 --flips none --out out/started.onnx")
     assert valid_ways() == {*ways, "stopped", "started"}

@@ -15,7 +15,7 @@ from support.commands.edge_support import DEVICE, NETWORK, ScriptedAggregator, b
 from support.commands.helped import helped
 from support.servers.mqtt_client import eventually
 
-from bitfleet.common.spelling import spell
+from bitfleet.common.spelling import places, spell
 from bitfleet.datasets import load as load_pictures
 from bitfleet.edge.commands.codecs import SHOWN
 from bitfleet.edge.connection.membership import device_key
@@ -56,8 +56,9 @@ def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:
 def test_help_teaches_with_an_example(
     command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert spell(command) in helped(monkeypatch, capsys, command)
-    *noun, _ = spell(command).split()[1:]
+    written = places(command)[0]
+    assert spell(written) in helped(monkeypatch, capsys, command)
+    *noun, _ = written.split()
     assert command in helped(monkeypatch, capsys, *noun)
 
 
