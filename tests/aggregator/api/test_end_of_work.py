@@ -61,6 +61,7 @@ def test_it_is_not_up_to_date_until_new_labels_are_learned_and_installed(open_fl
     assert "waits for its turn" in ladder.says()
     ladder.rest()
     assert now(ladder).is_idle
+    assert ladder.says() == "The next version is made when pictures, classes or devices change."
 
 
 @pytest.mark.scenario

@@ -36,4 +36,4 @@ def test_a_fleet_says_what_it_is_waiting_for(open_fleet: Opener) -> None:
     assert told() == "Version 1 is on its way: 0 of 2 devices run it."
     for device in fleet.devices.values():
         device.say_birth(model_digest=device.take(ModelOffer)[-1].digest)
-    assert told() == "The next version is made when pictures, classes or devices change."
+    assert told() == "The classifier of W8A8@8 is being fitted to the devices' pictures.", "b still owes its sums"
