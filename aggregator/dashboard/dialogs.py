@@ -22,6 +22,7 @@ from starlette.datastructures import FormData, UploadFile
 from starlette.formparsers import MultiPartException, MultiPartParser
 
 from bitfleet.aggregator.api.app import BUNDLE_FILES, MAX_BUNDLE_BYTES
+from bitfleet.aggregator.api.queries.page import device_settings
 from bitfleet.aggregator.api.views import some_of
 from bitfleet.aggregator.api.views.outcomes import Outcome
 from bitfleet.aggregator.dashboard.devices import selected_devices
@@ -244,17 +245,18 @@ def _show_sheet(visit: Visit, key: str, sheet: Sheet) -> Response:
 
 
 def _show_outcome(visit: Visit, outcome: Outcome, targets: Sequence[str]) -> Response:
-    lines = [_as_sentence(line, targets) for line in (*outcome.lines, *outcome.warnings)]
+    lines = _as_sentences(visit, (*outcome.lines, *outcome.warnings), targets)
     response = visit.render("dialogs/outcome.html", {"outcome": outcome, "lines": lines})
     response.headers["HX-Retarget"] = "#notices"
     return response
 
 
-def _as_sentence(line: str, targets: Sequence[str]) -> str:
-    """Commands print their lines in lower case. A device's name stays so."""
-    first, _, rest = line.partition(" ")
-    is_name = first.rstrip(",:") in targets or rest.startswith("is ")
-    return line if is_name else line[:1].upper() + line[1:]
+def _as_sentences(visit: Visit, lines: Sequence[str], targets: Sequence[str]) -> list[str]:
+    """Commands print their lines in lower case. A name stays so."""
+    firsts = [line.partition(" ")[0].rstrip(",:") for line in lines]
+    with visit.api.fleet.store.reading() as session:
+        names = {*targets, *(each.id for each in device_settings(session, visit.api.fleet, firsts))}
+    return [line if first in names else line[:1].upper() + line[1:] for first, line in zip(firsts, lines, strict=True)]
 
 
 def _targets(visit: Visit, entered: FormData) -> list[str]:

@@ -59,6 +59,7 @@ def test_the_job_is_pinned_one_device_follows_and_the_pin_moves(ladder: Ladder, 
     window.sees("This does not apply to b")
     window.confirm()
     expect(window.notice).to_contain_text("It has arrived on 0 of 1 device so far")
+    expect(window.notice).to_contain_text(f"a: version {old} → {new}")
     deliver(server, ladder)
     assert runs(ladder) == {"a": new, "b": new}
 
