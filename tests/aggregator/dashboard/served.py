@@ -21,8 +21,11 @@ from bitfleet.aggregator.storage.feed import Feed, watch_changes
 PHONE = {"width": 390, "height": 844}
 DESKTOP = {"width": 1440, "height": 900}
 ZONE = "Asia/Kolkata"
-EXPECTED_ERRORS = ("ERR_NETWORK_CHANGED", "status of 403", "status of 404", "status of 409", "status of 422")
-"""Chromium logs every rejected command, and reloads resources when this machine's network changes."""
+EXPECTED_ERRORS = (
+    *("status of 403", "status of 404", "status of 409", "status of 422"),  # Chromium logs every rejected command
+    "ERR_NETWORK_CHANGED",  # it then reloads the resource
+    "htmx:error: Failed to fetch",  # leaving a frame's page cancels a redraw; a real failure also logs its net::ERR
+)
 
 
 @dataclass
@@ -143,4 +146,4 @@ def window_on(browser: Browser, url: str, token: str = TOKEN, **options: Any) ->
             profile.request.post(f"{url}/login", form={"token": token}, max_redirects=0)
         window = Window(profile.new_page(), url)
         yield window
-        assert window.trouble == []
+        assert not window.trouble, window.trouble

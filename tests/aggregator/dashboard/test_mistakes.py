@@ -277,6 +277,7 @@ def test_the_overview_approves_each_of_two_devices(house: Fleet, show) -> None:
     server, window = show(house)
     window.ask("Approve barn")
     window.confirm()
+    expect(window.dialog).to_be_hidden()  # its button has the same name
     window.ask("Approve")
     window.sees("Let shed join?")
     window.confirm()

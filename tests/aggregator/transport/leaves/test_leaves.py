@@ -138,7 +138,7 @@ def test_a_report_from_before_a_version_opens_no_further_round(tree):
     root.run()
     assert [row.number for row in root.rows(Round)] == [1]
 
-    solved_fleet.has(device, ant=range(20), bee=range(20), cat=range(20))
+    solved_fleet.has(device, ant=range(20), bee=range(30))
     grown.until(lambda: grown.have(2))
 
 
