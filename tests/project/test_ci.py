@@ -30,10 +30,10 @@ def pytest_ignore_collect(collection_path, config):
 """
 HEAD = "import pathlib, pytest, subprocess, time\nRAN = pathlib.Path('ran')\n"
 PASSING = """
-def test_fast(): (RAN / "fast").touch()
+def test_first(): (RAN / "first").touch()
 
-@pytest.mark.slow
-def test_slow(): (RAN / "slow").touch()
+@pytest.mark.second_stage
+def test_second(): (RAN / "second").touch()
 """
 FAILING = """
 @pytest.mark.parametrize("case", range(100))
@@ -55,8 +55,10 @@ def test_waits(server):
 """
 
 
-def run_ci(clone: Path, *arguments: str, tests: str = PASSING, check: str = "touch ran/check") -> tuple[int, set[str]]:
-    """Return the exit code, and the names of the parts that have run."""
+def run_ci(
+    clone: Path, *arguments: str, tests: str = PASSING, check: str = "touch ran/check", begun_s: int = 0
+) -> tuple[int, set[str]]:
+    """Return the exit code, and the names of the parts that have run. Bash's clock starts at `begun_s`."""
     shutil.copytree(ROOT / ".ci", clone / ".ci")
     files = {
         ".ci/programs.sh": "",
@@ -75,6 +77,7 @@ def run_ci(clone: Path, *arguments: str, tests: str = PASSING, check: str = "tou
     environment = {
         "PATH": os.environ["PATH"],
         "HOME": str(clone),
+        "SECONDS": str(begun_s),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_PLUGINS": "xdist.plugin",
         "PYTEST_ADDOPTS": f"--maxprocesses=1 --basetemp={clone}/tmp",
@@ -89,24 +92,38 @@ def test_the_layers_of_images_are_kept_for_a_week(tmp_path: Path, age_days: int,
     (layers / "storage").mkdir(parents=True)
     (layers / "begun").touch()
     os.utime(layers / "begun", (time.time() - age_days * 86400,) * 2)
-    tests = f"import os\ndef test_named(): assert os.environ['BITFLEET_IMAGE_CACHE'] == '{layers}'"
-    assert run_ci(tmp_path, tests=tests)[0] == 0
+    check = f"assert os.environ['BITFLEET_IMAGE_CACHE'] == '{layers}'"
+    assert run_ci(tmp_path, "second", tests=f"import os\n@pytest.mark.second_stage\ndef test_named(): {check}")[0] == 0
     assert (layers / "storage").exists() == is_kept
 
 
 @pytest.mark.parametrize(
     ("arguments", "parts"),
-    [([], {"check", "fast", "slow", "converters"}), (["fast"], {"check", "fast"}), (["slow"], {"slow", "converters"})],
-    ids=["all", "fast", "slow"],
+    [
+        ([], {"check", "first", "second", "converters"}),
+        (["first"], {"check", "first"}),
+        (["second"], {"second", "converters"}),
+    ],
+    ids=["both", "first", "second"],
 )
 def test_the_two_stages_together_run_everything(tmp_path: Path, arguments: list[str], parts: set[str]) -> None:
     assert run_ci(tmp_path, *arguments) == (0, parts)
 
 
-@pytest.mark.parametrize("arguments", [["quick"], ["fast", "slow"]])
+def test_a_slow_machine_says_that_it_leaves_out_the_second_stage(tmp_path: Path, capfd) -> None:
+    assert run_ci(tmp_path, begun_s=1800) == (0, {"check", "first"})
+    assert "the second stage has NOT run" in capfd.readouterr().err
+
+
+def test_a_failure_in_the_second_stage_fails_the_run(tmp_path: Path) -> None:
+    failing = "@pytest.mark.second_stage\ndef test_fails(): assert False"
+    assert run_ci(tmp_path, tests=PASSING + failing) == (1, {"check", "first", "second"})
+
+
+@pytest.mark.parametrize("arguments", [["quick"], ["first", "second"]])
 def test_a_wrong_stage_is_rejected(tmp_path: Path, arguments: list[str], capfd: pytest.CaptureFixture[str]) -> None:
     assert run_ci(tmp_path, *arguments) == (2, set())
-    assert "expected fast, slow, or no argument" in capfd.readouterr().err
+    assert "expected first, second, or no argument" in capfd.readouterr().err
 
 
 def test_a_failed_check_ends_the_tests_and_their_servers(tmp_path: Path) -> None:

@@ -82,7 +82,8 @@ def test_busy():
 
 
 def run_suite(folder: Path, *options: str, tests: str = TESTS) -> str:
-    (folder / "tests").mkdir()
+    (folder / "tests").mkdir(exist_ok=True)
+    (folder / tiers.SECOND_STAGE).touch()
     (folder / "test_a.py").write_text(tests)
     (folder / "test_b.py").write_text(UNMARKED)
     (folder / costs.DURATIONS).write_text('{"test_b.py": 99}')
@@ -93,7 +94,8 @@ def run_suite(folder: Path, *options: str, tests: str = TESTS) -> str:
         "PYTEST_PLUGINS": ",".join(PLUGINS),
     }
     command = [sys.executable, "-m", "pytest", "-v", "-rp", f"--basetemp={folder}/tmp", *options]
-    return subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False).stdout
+    ran = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    return ran.stdout + ran.stderr
 
 
 def passed(output: str) -> set[str]:
@@ -126,6 +128,16 @@ def test_a_whole_run_starts_long_files_first_and_counts_children(tmp_path: Path)
     assert processor_s >= children_s >= 0.5
     assert json.loads((tmp_path / costs.DURATIONS).read_text()).get("test_b.py") != 99
     assert "within its budget" in output
+
+
+@pytest.mark.processes
+def test_the_second_stage_gets_the_long_tests_of_its_files_except_those_that_stay(tmp_path: Path) -> None:
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/test_c.py").write_text(TESTS)
+    (tmp_path / tiers.SECOND_STAGE).write_text('"test_c.py" = ["test_process"]')
+    assert passed(run_suite(tmp_path, "-m", "second_stage")) == {"slow", "scenario", "smoke[second]"}
+    (tmp_path / tiers.SECOND_STAGE).write_text('"test_c.py" = ["test_smoke[third]"]')
+    assert "does not exist: tests/test_c.py::test_smoke[third]" in run_suite(tmp_path, "-m", "second_stage")
 
 
 @pytest.mark.processes

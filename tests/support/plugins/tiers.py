@@ -1,7 +1,9 @@
 """Selects the tests of a run, and says what it has left out. CONTRIBUTING.md explains the markers."""
 
 import sys
+import tomllib
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
@@ -9,6 +11,7 @@ from bitfleet.common.number_formats import plural
 
 STAGES = ("devices", "converters")
 """Markers whose tests run only with the option of that name, and then alone."""
+SECOND_STAGE = Path("tests", "second_stage.toml")
 DURATION = "about 8 minutes on two slow cores"
 LEFT_OUT = {
     "scenario": "marked as scenarios. Run `scripts/test tests`, or name a folder or file",
@@ -73,7 +76,24 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     collected.add(function)
 
 
+def _mark_second_stage(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """If a whole stage runs, each file and test that is listed must exist."""
+    listed = tomllib.loads((config.rootpath / SECOND_STAGE).read_text())
+    staying = {f"tests/{file}": set(names) for file, names in listed.items()}
+    unmatched = {*staying, *(f"{file}::{name}" for file, names in staying.items() for name in names)}
+    for item in items:
+        file, _, case = item.nodeid.partition("::")
+        names = {case, case.partition("[")[0]}
+        unmatched -= {file, *(f"{file}::{name}" for name in names)}
+        if file in staying and names.isdisjoint(staying[file]) and marker_outside_default_tier(item):
+            item.add_marker(pytest.mark.second_stage)
+    has_path = config.args_source is pytest.Config.ArgsSource.ARGS
+    if unmatched and not has_path and "second_stage" in config.getoption("markexpr"):
+        raise pytest.UsageError(f"{SECOND_STAGE} names what does not exist: {', '.join(sorted(unmatched))}")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    _mark_second_stage(config, items)
     for stage in STAGES:
         items[:] = [item for item in items if (item.get_closest_marker(stage) is not None) == config.getoption(stage)]
     for item in items:
@@ -101,4 +121,4 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     terminal = config.get_terminal_writer()
     for marker, count in sorted(counts.items()):
         terminal.line(f"Left out: {plural(count, 'test')} {LEFT_OUT[marker]}.")
-    terminal.line("`scripts/test --all` runs everything, as CI does.")
+    terminal.line("`scripts/test --all` runs everything.")
