@@ -261,7 +261,9 @@ def _live_table(status: StatusView, devices: Sequence[Live]) -> Table[Live]:
         pinned = device.pin.version if device.pin and device.pin.has_arrived else None
         of_rung = [model for model in status.models if model.rung == device.model_precision]
         same = [model for model in of_rung if (model.version if model.is_pinned else None) == pinned] or of_rung
-        return short_accuracy(same[0].accuracy_record) if len(same) == 1 and same[0].accuracy_record else ""
+        if len(same) != 1 or same[0].accuracy_record is None:
+            return ""
+        return short_accuracy(same[0].accuracy_record) if device.has_labels else "not known here"
 
     def rung(device: Live) -> str:
         """A device has another rung while its fixed one is being made, or if it cannot run that."""
@@ -278,7 +280,7 @@ def _live_table(status: StatusView, devices: Sequence[Live]) -> Table[Live]:
         Column("progress", lambda row: f"{row.progress:.0%}" if row.task and row.status != Status.OFFLINE else ""),
         Column(rung_heading(status.rungs), rung),
         Column("pin", lambda row: pin_cell(row.pin)),
-        Column("accuracy", accuracy),
+        Column("fleet's accuracy", accuracy),
         Column("J a day", planned_against_limit),
         Column("budget used", lambda row: used(row.budget_used)),
         Column("last update", lambda row: Time(row.last_update_at)),

@@ -51,12 +51,14 @@ class Evaluation:
         predictions: one for each picture that counts; at least one.
         notes: what was left out, and why.
         learned: about how many of the pictures the model has learned from, if its file can tell.
+        may_be_learned: whether the model is a fleet's, which cannot tell, and nothing marks these as test pictures.
     """
 
     classes: tuple[str, ...]
     predictions: tuple[Prediction, ...]
     notes: tuple[str, ...] = ()
     learned: int = 0
+    may_be_learned: bool = False
 
     @property
     def pictures(self) -> int:
@@ -118,6 +120,7 @@ class Evaluation:
             "mistakes": list(map(asdict, self.mistakes)),
             "notes": list(self.notes),
             "learned": self.learned,
+            "may_be_learned": self.may_be_learned,
         }
 
     def as_csv(self) -> str:
@@ -131,7 +134,10 @@ class Evaluation:
     def __str__(self) -> str:
         low, high = self.range
         unknown = f"; {self._counts.unknown:,} unknown" if self._counts.unknown else ""
-        text = f"{accuracy.Accuracy(self.pictures, self.right)}; range {100 * low:.0f} to {100 * high:.0f} %{unknown}"
+        counted = accuracy.Accuracy(self.pictures, self.right)
+        if self.may_be_learned:
+            return f"{counted}{unknown}; too high if the fleet has learned from these pictures"
+        text = f"{counted}; range {100 * low:.0f} to {100 * high:.0f} %{unknown}"
         if self.learned:
             share = "all" if self.learned == self.pictures else f"about {self.learned:,}"
             text += f"; too high, as the model has learned from {share} of these pictures"

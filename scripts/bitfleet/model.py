@@ -43,7 +43,7 @@ from bitfleet.protocol.model.architecture import Architecture, Shape, levels_of
 from bitfleet.protocol.model.rungs import network_name, network_title, parse_rung, precision_of
 from bitfleet.protocol.networks import PRETRAINED
 from bitfleet.protocol.operators.mending import mended
-from bitfleet.selection import Splits, count_learned, evaluate_split, open_splits
+from bitfleet.selection import Splits, count_learned, evaluate_split, may_be_learned, open_splits
 
 if TYPE_CHECKING:
     from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier
@@ -425,6 +425,9 @@ def evaluate(model: Model, splits: Splits, progress: OnProgress) -> Evaluation:
     session = model._serving.session  # noqa: SLF001
     found = evaluate_split(splits, model.classes, predict, progress, session.network.levels)
     facts = metadata(session.native)
+    if may_be_learned(facts, splits):
+        note = "a fleet's model cannot recognize its training pictures: put new ones into a folder called test"
+        return replace(found, notes=(*found.notes, note), may_be_learned=True)
     return replace(found, learned=count_learned(facts, splits.test, (each.picture for each in found.predictions)))
 
 

@@ -14,14 +14,17 @@ import numpy.typing as npt
 
 from bitfleet.common.number_formats import plural
 from bitfleet.common.progress import ignore
+from bitfleet.datasets.class_folders import HELD_OUT
 from bitfleet.datasets.dataset import DataError, Numbers, OnlyTestPictures
 from bitfleet.datasets.fit import Colours
+from bitfleet.datasets.label_columns import split_in
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.datasets.source import LabelledPictures, Stored, StoredFiles
 from bitfleet.edge.inference.sources import Item
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.protocol.classifier.class_names import listed, match, positions, quoted
+from bitfleet.protocol.classifier.metadata import LEARNED_ACCURACY
 from bitfleet.protocol.model.architecture import InputShape, Levels, Shape
 
 THUMBNAIL: Final = (3, 24, 24)
@@ -40,6 +43,7 @@ class Splits:
 
     test: LabelledPictures
     training: LabelledPictures | None
+    has_test_split: bool = True
 
 
 @dataclass(frozen=True)
@@ -72,7 +76,9 @@ def open_splits(source: Path, known: Sequence[str] = ()) -> Splits:
         training = open_source(source, known=known)
     except OnlyTestPictures:
         return Splits(test, None)
-    return Splits(test, None if test.state(None) == training.state(None) else training)
+    if test.state(None) != training.state(None):
+        return Splits(test, training)
+    return Splits(test, None, has_test_split=split_in(source.resolve().stem) in HELD_OUT)
 
 
 def evaluate_split(
@@ -197,6 +203,12 @@ def count_learned(facts: Mapping[str, str], source: LabelledPictures, names: Ite
         checksums = set(stated["checksums"])
         return min(len(files), int(stated["one_in"]) * sum(_checksum(file) in checksums for file in files))
     return 0
+
+
+def may_be_learned(facts: Mapping[str, str], splits: Splits) -> bool:
+    """A fleet's file has no checksums, which stay on the devices. So only the source can mark its test pictures."""
+    is_of_fleet = "fleet" in facts and LEARNED_ACCURACY not in facts and LEARNED_PICTURES not in facts
+    return is_of_fleet and not splits.has_test_split
 
 
 def _checksum(path: Path) -> str:

@@ -205,6 +205,7 @@ def live_views(session: JobSession, context: JobContext, names: Collection[str] 
             row,
             **standing[row.id],
             task=row.report.task,
+            has_labels=bool(row.info_or_blank.samples),
             not_asked=excluded.get(row.id),
             gain=device_gain(session, context, row) if at < MOST_GAINING_DEVICES else None,
             not_fine_tuning=trainers.why_left_out(session, row, context.job.rung_name),

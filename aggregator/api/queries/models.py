@@ -49,7 +49,7 @@ LISTED = (
 """The conditions for a released version that has files, and is a complete model rather than just a backbone."""
 
 _VERDICTS: Final = {
-    Verdict.HELPS: "The fleet adds {points} points to what a device reaches alone.",
+    Verdict.HELPS: "The fleet adds {points} points to a classifier from one device's own pictures.",
     Verdict.TOO_FEW: "Too few pictures to tell what the fleet adds. Add more days or objects.",
     Verdict.MAY_HELP: "The gain from the fleet is within the uncertainty.",
     Verdict.NO_HELP: "The fleet does not raise the accuracy.",
@@ -259,7 +259,9 @@ def _masked(alone: int | None = None, with_fleet: int | None = None) -> GainView
 def _gain_view(gain: Gain) -> GainView:
     claims = gain.claims
     shared = claims.get("fine_tuned") or claims.get("fleet")
-    points = round(100 * (shared.accuracy - claims["alone"].accuracy)) if shared and "alone" in claims else None
+    points = None
+    if shared and "alone" in claims and gain.verdict is not Verdict.TOO_FEW:
+        points = round(100 * (shared.accuracy - claims["alone"].accuracy))
     return GainView(
         points=points,
         alone=_accuracy_view(claims.get("alone")),
@@ -304,6 +306,8 @@ def _notes(gain: Gain) -> Iterator[str]:
         return
     if Stage.OWN_CLASSIFIER in gain.stages:
         yield "The figure alone already benefits from the fleet's fine-tuned backbone."
+    elif "alone" in claims:
+        yield "The figure alone is without fine-tuning, which a device could also do by itself."
 
 
 # --- classes ---

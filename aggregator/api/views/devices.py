@@ -172,6 +172,7 @@ class Live(DeviceStatus):
     """One device's line in the status."""
 
     task: str
+    has_labels: bool = Field(default=True, description="without them, the accuracy on this device is not known")
     gain: GainView | None = Field(default=None, description="as for one device; only for the first 200 devices")
     not_fine_tuning: str = Field(default="", description="as for one device")
 

@@ -276,7 +276,7 @@ def test_status_and_explain_show_what_each_device_gains(fleet: Fleet, tmp_path: 
     reports_gain(b, {"alone": 90, "fleet": 80, "fine-tuned": 80})
     reports_gain(c, {"alone": 100, "fleet": 50}, classes=1)
     status = " ".join(typed(fleet, tmp_path, "status", "-v").split())
-    assert "The fleet adds 17 points to what a device reaches alone." in status
+    assert "The fleet adds 17 points to a classifier from one device's own pictures." in status
     assert "does not raise the accuracy of 1 of these devices" in status
     assert "c 1 of 3 yes" in status
     assert "2 of 3 only adds classes" in status
@@ -325,3 +325,12 @@ def test_a_root_adds_the_gains_at_its_leaves(fleet: Fleet, open_fleet: Opener) -
     with fleet.context.store.reading() as session:
         found = fleet_gain(session, fleet.context)
     assert (found.devices, found.alone.right, found.fleet.right) == (2, 90, 140)
+
+
+def test_no_points_are_stated_if_the_pictures_cannot_tell(fleet: Fleet) -> None:
+    device = fleet.devices["first"]
+    device.say_birth(stages=(StageResult("alone", 0, 1, 1, 2), StageResult("fine-tuned", 1, 1, 1, 3)))
+    with fleet.context.store.reading() as session:
+        found = device_gain(session, fleet.context, fleet.device("first"))
+    assert (found.verdict, found.points) == ("too-few-to-tell", None)
+    assert "The figure alone is without fine-tuning" in found.notes[-1]
