@@ -30,7 +30,7 @@ from bitfleet.export.card_facts import (
 from bitfleet.export.describe import Description, describe, identify, instructions, numbered_classes, read_class_names
 from bitfleet.export.errors import ExportError
 from bitfleet.export.writer import parse
-from bitfleet.protocol.classifier import confidence, flips, site
+from bitfleet.protocol.classifier import confidence, flips, site, thresholds
 from bitfleet.protocol.classifier.metadata import describe_layers
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import FP32, Precision
@@ -90,6 +90,9 @@ def _details(
     }
     if "backbone" in facts:
         rows["layers"] = describe_layers(facts)
+    if least := thresholds.parse(facts):
+        each_class = ", ".join(f"{_plain(name)} {confidence:g}" for name, confidence in least.items())
+        rows["thresholds"] = f"{each_class}: with less confidence, the answer is `unknown`. Accuracies are without them"
     if site.DEVICE_KEY in facts:
         has_guesses = facts.get(site.DEVICE_LEARNED_FROM) == site.Source.GUESSES
         pictures = "pictures, including unlabelled ones" if has_guesses else "labelled pictures"

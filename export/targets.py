@@ -16,7 +16,7 @@ from bitfleet.export.describe import identify, read_class_names
 from bitfleet.export.errors import CheckFailed, ExportError
 from bitfleet.export.pictures import Pictures, load_pictures
 from bitfleet.export.writer import LOGITS, attach_metadata, check_valid, parse
-from bitfleet.protocol.classifier import confidence
+from bitfleet.protocol.classifier import confidence, thresholds
 from bitfleet.protocol.classifier.regions import Region
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import Float32, Precision
@@ -147,6 +147,7 @@ def _classifier(exact: ExactFile, facts: Mapping[str, str], features_id: str) ->
         bias=bias_K[used],
         names=names_K[used],
         features_id=features_id,
+        thresholds=np.array(thresholds.of_outputs(facts, names_K[used].tolist()) or np.zeros(len(used))),
         **_region_arrays(confidence.regions_in(facts)),
     )
     return buffer.getvalue()

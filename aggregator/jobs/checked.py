@@ -10,6 +10,7 @@ from pydantic.dataclasses import dataclass
 
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.common.urls import without_secrets
+from bitfleet.protocol.classifier import thresholds
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.model.rungs import parse_typed
@@ -36,10 +37,16 @@ def _path(value: object) -> object:
     return Path(value).expanduser() if isinstance(value, str) else value
 
 
+def _threshold_pairs(value: object) -> object:
+    """A job is hashed, and so cannot keep a table."""
+    return value if isinstance(value, tuple) else tuple(thresholds.checked(value).items())
+
+
 # Settings files supply lists and strings, whereas code supplies tuples and objects.
 Texts = Annotated[tuple[str, ...], Strict(strict=False)]
 Numbers = Annotated[tuple[int, ...], Strict(strict=False)]
 Precisions = Annotated[tuple[Annotated[InstanceOf[Precision], BeforeValidator(_precision)], ...], Strict(strict=False)]
+ClassThresholds = Annotated[tuple[tuple[str, float], ...], BeforeValidator(_threshold_pairs)]
 FilePath = Annotated[Path, BeforeValidator(_path)]
 
 

@@ -6,7 +6,15 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from bitfleet.aggregator.jobs.checked import CLASSIFIER, Numbers, Precisions, PrivateTable, Texts, checked
+from bitfleet.aggregator.jobs.checked import (
+    CLASSIFIER,
+    ClassThresholds,
+    Numbers,
+    Precisions,
+    PrivateTable,
+    Texts,
+    checked,
+)
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.jobs.pretrained.layout import has_layout
 from bitfleet.aggregator.jobs.strategies import FromScratch, Masked, Pretrained, Private, Strategy
@@ -138,6 +146,7 @@ class Job:
     ] = AUTO
     required_gain: Annotated[float, Field(ge=-1, le=5, description="-1 (only no clear loss) to 5")] = -1.0
     """The standard errors that fine-tuning must gain on a small fleet's validation pictures, with 8-bit weights."""
+    thresholds: ClassThresholds = ()
 
     def __post_init__(self) -> None:
         self._check_private()

@@ -12,13 +12,20 @@ from bitfleet.aggregator.planner.bits.rates import FIXED
 
 # --- from a root aggregator to its leaves ---
 
-LEFT_TO_ROOT: Final[Mapping[str, Any]] = {"gate_points": 0.0, "min_devices": 1, "hours": "", "unlabelled_pictures": 0}
+LEFT_TO_ROOT: Final[Mapping[str, Any]] = {
+    "gate_points": 0.0,
+    "min_devices": 1,
+    "hours": "",
+    "unlabelled_pictures": 0,
+    "thresholds": (),
+}
 """The settings that only the root acts on, with the values that turn them off at a leaf."""
 
 
 def to_plain(job: Job) -> dict[str, Any]:
     """Convert the settings to JSON types."""
-    return {item.name: _plain(getattr(job, item.name)) for item in fields(job)} | {"method": job.common_method}
+    plain = {item.name: _plain(getattr(job, item.name)) for item in fields(job)}
+    return plain | {"method": job.common_method, "thresholds": dict(job.thresholds)}
 
 
 def from_plain(settings: Mapping[str, Any]) -> Job:
@@ -59,7 +66,7 @@ def _plain(value: Any) -> Any:
 
 NEVER_INHERITED: Final = frozenset(
     {"architecture", "classifier", "classes", "groups", "private", "helpers", "gate"}
-    | {"rounds", "min_devices", "min_per_precision"}
+    | {"rounds", "min_devices", "min_per_precision", "thresholds"}
 )
 """Never inherited: they describe the main job's purpose, its held-out pictures or its number of devices."""
 OF_THE_SITE: Final = frozenset(

@@ -17,7 +17,7 @@ import numpy as np
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models import backbone, classes, exports, version_files, versions
+from bitfleet.aggregator.models import backbone, class_thresholds, classes, exports, version_files, versions
 from bitfleet.aggregator.models.initial_model import model_of
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler import decisions
@@ -161,6 +161,7 @@ def release(context: JobContext) -> None:
         origin = backbone.origin(session)
         weights = backbone.quantized(session, origin.backbone) | {TOP_RUNG: origin.digest}
         names = collected_sums.class_names(session)
+        thresholds = class_thresholds.file_facts(session)
     for version, (key, start) in enumerate(starts.items(), (last.number if last else 0) + 1):
         rung = stored[key].rung
         solved = start.alone()
@@ -168,7 +169,7 @@ def release(context: JobContext) -> None:
         row.precisions = context.job.top_precisions if row.is_top else [rung]
         row.digest = version_files.write_weights(context, weights[rung], solved, context.job.network.classes)
         row.held_out = context.fleet.blobs.put(held_out.encode(solved.held_out))
-        row.confidence = context.fleet.blobs.put(json.dumps(start.facts).encode())
+        row.confidence = context.fleet.blobs.put(json.dumps({**start.facts, **thresholds}).encode())
         row.inputs = collected_sums.inputs_record(names, start.rows, b"") | lacking_record(start, names, ())
         files = []
         if not row.is_top:

@@ -19,7 +19,7 @@ from bitfleet.aggregator.health.maintenance import conversion
 from bitfleet.aggregator.jobs import defaults, shared_job
 from bitfleet.aggregator.jobs.job import missing_plugins
 from bitfleet.aggregator.members import joining
-from bitfleet.aggregator.models import classes, deployed, evaluation, initial_model, pins, ratings
+from bitfleet.aggregator.models import class_thresholds, classes, deployed, evaluation, initial_model, pins, ratings
 from bitfleet.aggregator.rounds import closing, eligibility, kinds, leaf, leaves, new_features, opening
 from bitfleet.aggregator.scheduler import inherited, leaf_ladder
 from bitfleet.aggregator.storage import entries, state_dir
@@ -141,6 +141,7 @@ def _prepare(context: JobContext, *, inherits_classes: bool, is_leaf: bool) -> N
     with suppress(BlobError):  # `repair` replaces the file
         new_features.move_if_asked(context)
     initial_model.prepare(context, context.start)
+    class_thresholds.adopt_setting(context)
     inherited.begin(context, with_classes=inherits_classes)
     classes.adopt_setting(context)
     ratings.record_settings(context, ignored=shared_job.LEFT_TO_ROOT if is_leaf else ())

@@ -197,6 +197,8 @@ REQUESTED_ONCE: Final = Entry[dict[str, bool]]("requested-once:")
 UNLISTED_RUNGS: Final = Entry[dict[str, str]]("unlisted-rungs:")
 """By rung that was requested although `precisions` lacks it: the job's architecture at that time."""
 FLIP_DECISIONS: Final = _validated("turns:", TypeAdapter(list[Decision]))
+THRESHOLDS: Final = Entry[dict[str, float]]("thresholds:")
+"""The setting of that name, if it has any."""
 SUMS_DELETED_AT: Final = Entry[float]("sums-deleted:")
 """When all sums of one of its devices were last deleted."""
 FORGOTTEN_VERSIONS: Final = _validated("forgotten:", TypeAdapter(dict[int, int]))

@@ -44,7 +44,7 @@ from bitfleet.edge.storage.files import (
     has_digest,
 )
 from bitfleet.edge.storage.held_out_files import read_if_intact
-from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.classifier import held_out, thresholds
 from bitfleet.protocol.classifier.class_names import decode_same
 from bitfleet.protocol.classifier.confidence import factor_of
 from bitfleet.protocol.classifier.held_out import HeldOut
@@ -150,6 +150,11 @@ class Model(FeatureModel):
         self.pinned_classifier: PersonalClassifier | None = None
         self.alike = alike(self.network, self.precision.activation_bits)
         self.titles, self.factor = class_names_in(self.facts, self.network) or (), factor_of(self.facts)
+        self._least_O = thresholds.of_outputs(self.facts, self.titles)
+
+    def thresholds_of(self, outputs: Sequence[str]) -> dict[str, float]:
+        """Return the file's thresholds, by the camera's names for its outputs. A merged class gets the highest."""
+        return {name: least for least, name in sorted(zip(self._least_O, outputs, strict=False))}
 
     def load(self) -> Self:
         _ = self.extractor

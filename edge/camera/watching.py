@@ -23,6 +23,7 @@ from bitfleet.edge.camera.pace import Demand
 from bitfleet.edge.camera.similarity import appearance, distances
 from bitfleet.edge.camera.visits import WINDOW, Answer, Smoother
 from bitfleet.edge.settings.camera import ALL, Box, Region
+from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
 from bitfleet.protocol.costs.budget import HOUR_S
 from bitfleet.protocol.model.architecture import Shape
@@ -259,7 +260,11 @@ class Watched:
         self._is_unsure = bool(answer != best)
         is_unknown = answer == UNKNOWN_ANSWER
         probabilities_K = np.append(of_classes_K * (not is_unknown), is_unknown)
-        self.answer = self._smoother.add(classifier.answers, probabilities_K, classifier.factor, is_alone=is_alone)
+        smoothed = self._smoother.add(classifier.answers, probabilities_K, classifier.factor, is_alone=is_alone)
+        self.answer = smoothed
+        if smoothed and smoothed.confidence < model.thresholds_of(known.names.outputs).get(smoothed.seen, 0.0):
+            self.answer = Answer(UNKNOWN, 0.0)
+            self._is_unsure = True
 
 
 def _name_of(model: Model) -> str:

@@ -44,7 +44,7 @@ class Answer:
 
     `label` is the class given by the picture's folder, if any, and the first guess answers its question.
     `classes` lists all of the model's classes.
-    `is_unknown` means that the picture resembles none of them, so that the guesses are probably all wrong.
+    `is_unknown` means that the picture resembles none of them, or that the first guess is below its threshold.
     `item` can read the picture again.
     """
 
@@ -113,7 +113,8 @@ class Classifier:
         names = serving.session.class_names or self.names_of(serving.slot.network.classes)
         outputs = names or positions(serving.slot.network.classes)
         labels_N = np.array([_output_named(item.label, outputs) for item in items])
-        predictions = LinearClassifier(outputs, serving.session.centres).decide(logits_NC, stored, labels_N)
+        classifier = LinearClassifier(outputs, serving.session.centres, least_O=serving.session.thresholds)
+        predictions = classifier.decide(logits_NC, stored, labels_N)
         classes = tuple(filter(None, outputs))
         for item, answer, best, probabilities_O in zip(items, *(each.tolist() for each in predictions), strict=True):
             ranked = sorted(range(len(outputs)), key=probabilities_O.__getitem__, reverse=True)

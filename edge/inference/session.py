@@ -19,7 +19,8 @@ from bitfleet.common.files.arrays import DamagedArrays, pack_arrays, read_arrays
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.memory import release_memory
 from bitfleet.protocol import networks, operators
-from bitfleet.protocol.classifier import confidence, site
+from bitfleet.protocol.classifier import confidence, site, thresholds
+from bitfleet.protocol.classifier.class_names import positions
 from bitfleet.protocol.classifier.metadata import facts_in, parse_class_names, without_prefix
 from bitfleet.protocol.errors import ExpectedError, ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
@@ -154,6 +155,8 @@ class Session:
     """The class names in the file, in logit order. A logit with an empty or missing name has no class."""
     personal: PersonalClassifier | None = None
     centres: confidence.Rule | None = None
+    thresholds: tuple[float, ...] = ()
+    """The least confidence of each logit's class. Empty if the file has none."""
 
     @property
     def has_features(self) -> bool:
@@ -220,7 +223,9 @@ def verified_session(
     """
     _check_signature(session, network)
     facts = metadata(session)
-    found = Session(network, session, class_names_in(facts, network))
+    names = class_names_in(facts, network)
+    least_O = thresholds.of_outputs(facts, names or positions(network.classes))
+    found = Session(network, session, names, thresholds=least_O)
     if found.has_features:
         found = found.personalized(personal)
     fixed = fixed_batch(session)

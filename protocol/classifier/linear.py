@@ -73,11 +73,13 @@ class LinearClassifier:
         names: the class of each output, which includes its question. An output with an empty name is never predicted.
         unknown: the rule for pictures that resemble no class.
         layer_OJ: the weights, scaled for a calibrated softmax. Empty if a runtime computes the logits.
+        least_O: each output's threshold, if there are any. Those who compare versions leave them out.
     """
 
     names: tuple[str, ...]
     unknown: UnknownRule | None = None
     layer_OJ: Float64 = field(default_factory=lambda: np.empty((0, 0)))
+    least_O: tuple[float, ...] = ()
 
     @classmethod
     def from_file(cls, model: bytes) -> Self:
@@ -126,9 +128,11 @@ class LinearClassifier:
             if labels_N is not None:
                 best_N = np.where(np.isin(labels_N, outputs_K), outputs_K[logits_NO[:, outputs_K].argmax(1)], best_N)
         answers_N = best_N.copy()
-        if min_confidence:
+        if min_confidence or self.least_O:
             confidence_N = probabilities_NO[np.arange(len(best_N)), best_N]
             answers_N[confidence_N < min_confidence] = UNSURE_ANSWER
+            if self.least_O:
+                answers_N[confidence_N < np.array(self.least_O)[best_N]] = UNKNOWN_ANSWER
         if self.unknown is not None and stored_NI is not None:
             answers_N[self.unknown.strangers(stored_NI)] = UNKNOWN_ANSWER
         return Predictions(answers_N, best_N, probabilities_NO)

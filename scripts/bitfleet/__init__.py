@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from bitfleet.client import Device, Fleet, Installation, PinResult, Status, connect
     from bitfleet.comparing import compare
     from bitfleet.errors import Error
-    from bitfleet.evaluation import ClassResult, Evaluation, Prediction
+    from bitfleet.evaluation import ClassResult, Evaluation, Prediction, Threshold
     from bitfleet.installed import DeviceModel, device
     from bitfleet.learning import learn
     from bitfleet.methods import BitPolicy, Codec, MergeRule, RoundInfo, check_codec
@@ -65,6 +65,7 @@ __all__ = [
     "Rung",
     "Status",
     "SystemResult",
+    "Threshold",
     "Training",
     "check_codec",
     "compare",
@@ -80,7 +81,7 @@ _MODULES: Final = {
     "simulating": ("local-fleet", {"simulate"}),
     "client": ("aggregator", {"Device", "Fleet", "Installation", "PinResult", "Status", "connect"}),
     "errors": ("edge", {"Error"}),
-    "evaluation": ("edge", {"ClassResult", "Evaluation", "Prediction"}),
+    "evaluation": ("edge", {"ClassResult", "Evaluation", "Prediction", "Threshold"}),
     "installed": ("edge", {"DeviceModel", "device"}),
     "learning": ("local-fleet", {"learn"}),
     "methods": ("edge", {"BitPolicy", "Codec", "MergeRule", "RoundInfo", "check_codec"}),

@@ -1,20 +1,28 @@
 """A model's results on labelled pictures: accuracy, precision and recall by class, confusions, and every answer."""
 
-from collections import Counter
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from html import escape
-from typing import Any
+from math import floor
+from numbers import Real
+from typing import Any, Final
 
 import numpy as np
 
 from bitfleet.common.number_formats import percent
 from bitfleet.common.text import csv_text
+from bitfleet.errors import Error
 from bitfleet.protocol.classifier import accuracy
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, Counts, count_results
 from bitfleet.protocol.text import printable
+
+THRESHOLD_STEPS: Final = 10_000
+"""Thresholds have four decimals, because a fine-tuned model is more than 99 % sure of most pictures."""
+LEAST_KEPT: Final = 5
+"""A threshold rests on at least this many pictures. The surest two or three are often correct by luck."""
 
 
 @dataclass(frozen=True)
@@ -40,6 +48,47 @@ class ClassResult:
     right: int
     precision: float | None
     recall: float | None
+
+
+@dataclass(frozen=True)
+class Threshold:
+    """The least `confidence` at which a class has the wanted precision: 0 if it needs none, None if none is enough.
+
+    Of the `predicted` pictures that the model takes for the class, that many are `kept`, and `right` of those.
+    """
+
+    name: str
+    confidence: float | None
+    predicted: int
+    kept: int = 0
+    right: int = 0
+
+    @property
+    def precision(self) -> float | None:
+        return self.right / self.kept if self.kept else None
+
+    @property
+    def range(self) -> tuple[float, float] | None:
+        """Wilson's 90 % interval of the precision. It is optimistic, since the same pictures chose the threshold."""
+        return accuracy.Claim(self.right, self.kept, groups=self.kept, held_back="").range if self.kept else None
+
+    def as_dict(self) -> dict[str, Any]:
+        return asdict(self) | {"precision": self.precision, "range": self.range}
+
+
+def _lowest_threshold(name: str, predictions: Sequence[Prediction], precision: float) -> Threshold:
+    by_step = defaultdict[int, list[bool]](list)
+    for each in predictions:
+        by_step[floor(each.confidence * THRESHOLD_STEPS)].append(each.is_right)
+    found = Threshold(name, None, len(predictions))
+    kept = right = 0
+    for step in sorted(by_step, reverse=True):
+        kept += len(by_step[step])
+        right += sum(by_step[step])
+        if kept >= LEAST_KEPT and right / kept >= precision:
+            confidence = 0.0 if kept == len(predictions) else step / THRESHOLD_STEPS
+            found = Threshold(name, confidence, len(predictions), kept, right)
+    return found
 
 
 @dataclass(frozen=True, repr=False)
@@ -107,6 +156,15 @@ class Evaluation:
         """The wrong predictions, the most confident first."""
         wrong = (each for each in self.predictions if not each.is_right)
         return tuple(sorted(wrong, key=lambda each: -each.confidence))
+
+    def thresholds(self, precision: float) -> tuple[Threshold, ...]:
+        """Find for each class the lowest confidence from which at least this share of its predictions is correct."""
+        if not isinstance(precision, Real) or not 0 < precision <= 1:
+            raise Error(f"precision {precision!r}: expected above 0 and at most 1, such as 0.95")
+        by_answer = defaultdict[str, list[Prediction]](list)
+        for each in self.predictions:
+            by_answer[each.answer].append(each)
+        return tuple(_lowest_threshold(name, by_answer[name], precision) for name in self.classes)
 
     def as_dict(self) -> dict[str, Any]:
         """Return everything but the correct predictions, ready for `json.dumps`."""

@@ -36,6 +36,7 @@ from bitfleet.edge.measure.pictures import pictures_for
 from bitfleet.edge.measure.quick import measure_pictures
 from bitfleet.errors import Error, as_error
 from bitfleet.evaluation import Evaluation, Prediction
+from bitfleet.protocol.classifier import thresholds as class_thresholds
 from bitfleet.protocol.classifier.class_names import listed
 from bitfleet.protocol.classifier.metadata import LEARNED_ACCURACY
 from bitfleet.protocol.costs.cost_model import as_range
@@ -58,7 +59,7 @@ OnProgress: TypeAlias = Callable[[str, float | None], object]
 
 @dataclass(frozen=True)
 class Answer:
-    """What a picture shows. `label` is "unknown", with a confidence of 0, if it resembles no class."""
+    """What a picture shows. `label` is "unknown", with confidence 0, if it resembles no class or misses a threshold."""
 
     label: str
     confidence: float
@@ -275,6 +276,21 @@ class Model:
     def pixels(self) -> int:
         """The width of the network's input."""
         return self._serving.slot.network.input_shape[-1]
+
+    @property
+    def thresholds(self) -> Mapping[str, float]:
+        """The least confidence of each class that has a threshold. Below it, the answer is "unknown"."""
+        return class_thresholds.parse(metadata(self._serving.session.native))
+
+    def with_thresholds(self, thresholds: Mapping[str, float]) -> "Model":
+        """Return a copy that has only these thresholds, also in its exported file."""
+        try:
+            wanted = class_thresholds.checked(thresholds)
+        except ValueError as error:
+            raise Error(f"thresholds: {error}") from error
+        if unknown := [name for name in wanted if name not in self.classes]:
+            raise Error(f"thresholds: the model has no class {listed(unknown)}: expected {listed(self.classes)}")
+        return Model(class_thresholds.replaced_in(self._onnx, wanted), threads=self._threads)
 
     @overload
     def classify(self, picture: Picture, *, exact: bool = False) -> Answer: ...

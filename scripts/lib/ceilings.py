@@ -13,11 +13,11 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 49_200,
+    "aggregator": 49_250,
     "edge": 30_500,
     "export": 5_900,
-    "protocol": 10_100,
-    "scripts/bitfleet": 18_250,
+    "protocol": 10_150,
+    "scripts/bitfleet": 18_350,
     "scripts/lib": 21_100,
 }
 _NOT_CODE: Final = frozenset(

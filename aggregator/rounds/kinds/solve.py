@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
-from bitfleet.aggregator.models import backbone, classes, test_pictures, version_files, versions
+from bitfleet.aggregator.models import backbone, class_thresholds, classes, test_pictures, version_files, versions
 from bitfleet.aggregator.models.backbone import feature_shape
 from bitfleet.aggregator.models.base_models import BaseModel
 from bitfleet.aggregator.models.version_files import feature_scale
@@ -173,7 +173,9 @@ class Solve(MainKind):
     keeps_sums = is_patient = True
 
     def settings(self, job: Job) -> frozenset[str]:
-        return frozenset({"deadline_factor", "turns", *(["unlabelled_pictures"] if job.lower_rungs else [])})
+        return frozenset(
+            {"deadline_factor", "turns", "thresholds", *(["unlabelled_pictures"] if job.lower_rungs else [])}
+        )
 
     def due(self, view: FleetView) -> Iterator[Due]:
         """For masked sums and on a leaf, and so only for the top rung."""
@@ -418,6 +420,7 @@ def _file_facts(context: JobContext, base: Model, solution: _Solution) -> bytes:
     start = solution.start
     with context.store.reading() as session:
         facts = {**solution.facts, **flipping.file_facts(session, context, base, total.flips)}
+        facts |= class_thresholds.file_facts(session)
         pictures = collected_sums.coverage_of(session, total.sums)
         origin = credit.of_backbone(session, base.backbone)
         is_fine_tuned = backbone.is_trained(session, base) or START_FINE_TUNED in origin

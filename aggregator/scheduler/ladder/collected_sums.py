@@ -32,7 +32,7 @@ from bitfleet.protocol.wire.messages import NO_PICTURES, Offer, StoredSums
 
 
 def fingerprint(session: JobSession, digests: Iterable[str]) -> str:
-    """Hash the inputs of a solved classifier: the feature sums, and the merged, removed and renamed classes."""
+    """Hash the inputs of a solved classifier: the feature sums, the thresholds, and all changes to classes."""
     parts = sorted(digests)
     if not parts:
         return ""
@@ -44,6 +44,8 @@ def fingerprint(session: JobSession, digests: Iterable[str]) -> str:
         parts.append(f"deleted {at!r}")
     if accepted := ACCEPTED_LABELS.get(session):
         parts.append(f"accepted {accepted.count}")
+    if thresholds := entries.THRESHOLDS.get(session):
+        parts.append(f"thresholds {thresholds!r}")
     return sha256(" ".join(parts).encode()).hexdigest()
 
 

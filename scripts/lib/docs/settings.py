@@ -41,10 +41,10 @@ def _variable(name: str, key: str) -> str:
 
 def _job_parts(page: str, scratch_job: Job) -> dict[str, str]:
     pretrained_job = aggregator.usual_job({})
-    pretrained = _read_by(pretrained_job) | {"architecture": "that of `start`"}
+    pretrained = _read_by(pretrained_job) | {"architecture": "that of `start`", "thresholds": "`{}`"}
     scratch = _read_by(scratch_job) | {"architecture": "required"}
     meanings = _meanings(page, "Job", _defaults(scratch_job))
-    shared = {key: text for key, text in meanings.items() if key in kinds.SHARED}
+    shared = {key: text for key, text in meanings.items() if key in kinds.SHARED | {"thresholds"}}
     tuning = {key: text for key, text in meanings.items() if key in pretrained and key not in shared}
     rest = {key: text for key, text in meanings.items() if key not in pretrained}
     started = ([f"`{key}`", _shown(value)] for key, value in defaults.STARTED.items())

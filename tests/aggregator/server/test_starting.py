@@ -129,6 +129,7 @@ passes_per_picture = 2.0
 unlabelled_pictures = 7
 turns = "none"
 required_gain = 1.0
+thresholds = {{ cat = 0.9 }}
 """
 PRIVATE = f"""
 http_port = 0

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from camera_support import caught_up, fill, install, learner_in, picture
+from camera_support import caught_up, fill, install, learner_in, model_bytes, picture
 from cameras.scenes import Scenes
 from PIL import Image, ImageDraw
 from support.inputs.photographs import park, photographs
@@ -15,9 +15,10 @@ from bitfleet.edge.camera.changes import Changes, Zoom, is_blank
 from bitfleet.edge.camera.frames import IS_OLD
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library
-from bitfleet.edge.camera.visits import Smoother
+from bitfleet.edge.camera.visits import Answer, Smoother
 from bitfleet.edge.camera.watching import RETRY_S, Watcher
 from bitfleet.edge.settings.camera import WHOLE, Region
+from bitfleet.protocol.classifier import thresholds
 from bitfleet.protocol.wire.spending import Use
 
 GARDEN = park().resize((128, 96))
@@ -160,3 +161,26 @@ def test_the_zoom_finds_a_small_visitor_in_other_light(corner: tuple[int, int]) 
     assert left <= corner[0] <= right - 24
     assert top <= corner[1] <= bottom - 24
     assert right - left < 128
+
+
+@pytest.mark.scenario
+def test_a_class_below_the_files_threshold_is_unknown(tmp_path: Path) -> None:
+    (tmp_path / "camera").mkdir()
+    library = Library(tmp_path / "pictures", 10**9)
+    fill(library, labelled=True, red=15, blue=15)
+
+    def seen(**least: float) -> list[Answer]:
+        (file := tmp_path / "model.onnx").write_bytes(
+            thresholds.replaced_in(model_bytes("red", "blue", "green", "grey"), least)
+        )
+        watcher = Watcher(caught_up(Learner(library, tmp_path, file)), WHOLE, is_continuous=False)
+        found = []
+        for number, colour in enumerate(("red", "blue")):
+            watcher.see(picture(colour, 2), 20 * number)
+            found += watcher.answers.values()
+        return found
+
+    red, blue = seen()
+    assert (red.seen, blue.seen) == ("red", "blue")
+    assert seen(red=red.confidence) == [red, blue]
+    assert seen(red=np.nextafter(red.confidence, 1)) == [Answer("unknown", 0.0), blue]

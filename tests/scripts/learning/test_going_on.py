@@ -398,3 +398,10 @@ def test_an_unfinished_search_keeps_a_better_model_of_the_same_pictures(home, tm
     assert not one.offer(model("same", 0.75))
     assert one.offer(model("more", 0.5))
     assert LearnedFrom.parse(exported_facts(tmp_path / "model.onnx")).validation == 0.5
+
+
+def test_the_start_gets_the_jobs_thresholds(home, tmp_path) -> None:
+    with fleet_from(home / "model.onnx", tmp_path, thresholds={"flower": 0.9}) as fleet:
+        fleet.join("empty", replace(BIRTH, samples=0, **abilities()))
+        assert fleet.next_offers() == {}
+        assert model_of(fleet).thresholds == {"flower": 0.9}
