@@ -6,7 +6,6 @@ from dataclasses import asdict, dataclass
 from functools import cached_property
 from html import escape
 from math import floor
-from numbers import Real
 from typing import Any, Final
 
 import numpy as np
@@ -159,7 +158,7 @@ class Evaluation:
 
     def thresholds(self, precision: float) -> tuple[Threshold, ...]:
         """Find for each class the lowest confidence from which at least this share of its predictions is correct."""
-        if not isinstance(precision, Real) or not 0 < precision <= 1:
+        if not 0 < precision <= 1:
             raise Error(f"precision {precision!r}: expected above 0 and at most 1, such as 0.95")
         by_answer = defaultdict[str, list[Prediction]](list)
         for each in self.predictions:
