@@ -61,6 +61,7 @@ class Kind(StrEnum):
     SITE_CLASSES = "classes-from-one-site"
     CAMERA_FOLDER = "camera-folder"
     OFTEN_UNKNOWN = "often-unknown"
+    UNUSED_THRESHOLD = "unused-threshold"
     ERROR = "error"
     QUESTION = "question"
     METER = "meter"

@@ -92,7 +92,7 @@ def _details(
         rows["layers"] = describe_layers(facts)
     if least := thresholds.parse(facts):
         each_class = ", ".join(f"{_plain(name)} {confidence:g}" for name, confidence in least.items())
-        rows["thresholds"] = f"{each_class}: with less confidence, the answer is `unknown`. Accuracies are without them"
+        rows["thresholds"] = f"{each_class}; accuracies are without them"
     if site.DEVICE_KEY in facts:
         has_guesses = facts.get(site.DEVICE_LEARNED_FROM) == site.Source.GUESSES
         pictures = "pictures, including unlabelled ones" if has_guesses else "labelled pictures"

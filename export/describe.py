@@ -14,6 +14,7 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import regions
 from bitfleet.protocol.classifier.confidence import CENTRES, CLASS_LIMITS, SCALE, UNKNOWN, Centres
 from bitfleet.protocol.classifier.metadata import PREFIX, parse_class_names
+from bitfleet.protocol.classifier.thresholds import THRESHOLDS
 from bitfleet.protocol.costs.energy import bops, layer_bops
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.architecture import Architecture, Layer, Shape
@@ -202,6 +203,8 @@ def _brightness(architecture: Architecture) -> Iterator[str]:
 def _confidence(architecture: Architecture, precision: Precision, facts: Mapping[str, str]) -> Iterator[str]:
     if SCALE in facts:
         yield "The softmax of the logits is the confidence, fitted on validation pictures."
+    if THRESHOLDS in facts:
+        yield f"Predict {UNKNOWN} if the best class's softmax is below its number in the metadata {PREFIX}{THRESHOLDS}."
     features = architecture.at(precision).layers[-1].inputs[0]
     if regions.REGIONS_KEY in facts:
         yield (

@@ -54,6 +54,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
         if not facts.is_leaf:  # only the root knows all classes, and manages them
             own += labels.single_site_classes(session, context)
             own += labels.camera_folders(session, context)
+            own += labels.unused_thresholds(session, context)
         own += labels.often_unknown(session, context)
         own += pins.problems(session, context, is_leaf=facts.is_leaf)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)

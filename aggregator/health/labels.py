@@ -12,7 +12,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.facts import FleetFacts
 from bitfleet.aggregator.health.problem import NAMED, job_option, subject
-from bitfleet.aggregator.models import classes, versions
+from bitfleet.aggregator.models import class_thresholds, classes, versions
 from bitfleet.aggregator.models.classes.growing import COMMAND, GrowingList
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.records import Objection
@@ -239,6 +239,17 @@ def camera_folders(session: JobSession, context: JobContext) -> Iterator[Problem
         )
         command = f"{COMMAND} --new {shlex.quote(learned[0])} {job_option(context.name)}".rstrip()
         yield Problem(Kind.CAMERA_FOLDER, Severity.WARNING, summary, remedy, command)
+
+
+def unused_thresholds(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    """A mistyped name would leave its class without a threshold."""
+    names = dict(context.job.thresholds)
+    found = class_thresholds.present_names(session, names)
+    unknown = [name for name in names if name not in found]
+    if unknown and versions.current(session).held_out:
+        summary = f"The setting 'thresholds' names a class that the fleet does not have: {listed(unknown)}"
+        remedy = "Correct or remove the name, and restart the aggregator."
+        yield Problem(Kind.UNUSED_THRESHOLD, Severity.WARNING, summary, remedy)
 
 
 # --- devices that call many of their recent pictures `unknown` ---

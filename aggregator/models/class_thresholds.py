@@ -1,15 +1,13 @@
 """A job's setting `thresholds`, which each new version takes into its files."""
 
-import logging
+from collections.abc import Collection
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.protocol.classifier import thresholds
-from bitfleet.protocol.classifier.class_names import listed, same_names
-
-log = logging.getLogger("bitfleet.aggregator")
+from bitfleet.protocol.classifier.class_names import same_names
 
 
 def adopt_setting(context: JobContext) -> None:
@@ -24,29 +22,21 @@ def adopt_setting(context: JobContext) -> None:
 def file_facts(session: JobSession) -> dict[str, str]:
     """A threshold follows its class through renaming. Merged classes get the highest of theirs."""
     wanted = entries.THRESHOLDS.get(session) or {}
-    titles = _titles_by_name(session) if wanted else {}
-    names = tuple(titles)
     by_title = dict[str, float]()
-    unknown = []
-    for name, least in wanted.items():
-        if (at := same_names((name,), names).get(name)) is None:
-            unknown.append(name)
-        else:
-            title = titles[names[at]]
-            by_title[title] = max(least, by_title.get(title, 0.0))
-    if unknown:
-        log.warning(
-            "job %s: the thresholds of %s have no effect, as it has no such class", session.job, listed(unknown)
-        )
+    for name, title in present_names(session, wanted).items():
+        by_title[title] = max(wanted[name], by_title.get(title, 0.0))
     return thresholds.as_facts(by_title)
 
 
-def _titles_by_name(session: JobSession) -> dict[str, str]:
-    """Map each name that a class has had to its present one."""
-    known = classes.known(session)
+def present_names(session: JobSession, names: Collection[str]) -> dict[str, str]:
+    """Return the present name of each class that has, or once had, one of these names."""
+    known = classes.known(session) if names else None
     if known is None:
         return {}
     same = classes.joined(session)
     titles = known.classes
     earlier = {name: titles[label] for at, name in enumerate(known.names) if (label := same.get(at, at)) in titles}
-    return earlier | {title: title for title in titles.values()}
+    present = earlier | {title: title for title in titles.values()}
+    candidates = tuple(present)
+    matches = (each for name in names for each in same_names((name,), candidates).items())
+    return {name: present[candidates[at]] for name, at in matches}

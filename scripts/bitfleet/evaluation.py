@@ -100,6 +100,7 @@ class Evaluation:
         notes: what was left out, and why.
         learned: about how many of the pictures the model has learned from, if its file can tell.
         may_be_learned: whether the model is a fleet's, which cannot tell, and nothing marks these as test pictures.
+        has_thresholds: whether the model has any, and so has answered "unknown" below them.
     """
 
     classes: tuple[str, ...]
@@ -107,6 +108,7 @@ class Evaluation:
     notes: tuple[str, ...] = ()
     learned: int = 0
     may_be_learned: bool = False
+    has_thresholds: bool = False
 
     @property
     def pictures(self) -> int:
@@ -160,6 +162,8 @@ class Evaluation:
         """Find for each class the lowest confidence from which at least this share of its predictions is correct."""
         if not 0 < precision <= 1:
             raise Error(f"precision {precision!r}: expected above 0 and at most 1, such as 0.95")
+        if self.has_thresholds:
+            raise Error("the model's thresholds have hidden predictions: evaluate model.with_thresholds({}) instead")
         by_answer = defaultdict[str, list[Prediction]](list)
         for each in self.predictions:
             by_answer[each.answer].append(each)

@@ -440,9 +440,10 @@ def evaluate(model: Model, splits: Splits, progress: OnProgress) -> Evaluation:
 
     session = model._serving.session  # noqa: SLF001
     found = evaluate_split(splits, model.classes, predict, progress, session.network.levels)
+    found = replace(found, has_thresholds=bool(session.thresholds))
     facts = metadata(session.native)
     if may_be_learned(facts, splits):
-        note = "a fleet's model cannot recognize its training pictures: put new ones into a folder called test"
+        note = "a fleet's model cannot tell which pictures it has learned from: put new ones into a folder called test"
         return replace(found, notes=(*found.notes, note), may_be_learned=True)
     return replace(found, learned=count_learned(facts, splits.test, (each.picture for each in found.predictions)))
 

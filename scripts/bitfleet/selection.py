@@ -78,7 +78,14 @@ def open_splits(source: Path, known: Sequence[str] = ()) -> Splits:
         return Splits(test, None)
     if test.state(None) != training.state(None):
         return Splits(test, training)
-    return Splits(test, None, has_test_split=split_in(source.resolve().stem) in HELD_OUT)
+    return Splits(test, None, has_test_split=_is_called_test(source))
+
+
+def _is_called_test(source: Path) -> bool:
+    """Its only subfolder may have that name too. One of several may be a class, such as `valid`."""
+    inside = [each for each in source.glob("[!.]*") if each.is_dir()]
+    names = [source.resolve().stem, *(each.name for each in inside if len(inside) == 1)]
+    return any(split_in(name) in HELD_OUT for name in names)
 
 
 def evaluate_split(

@@ -17,7 +17,7 @@ CEILINGS: Final = {
     "edge": 30_500,
     "export": 5_900,
     "protocol": 10_150,
-    "scripts/bitfleet": 18_350,
+    "scripts/bitfleet": 18_400,
     "scripts/lib": 21_100,
 }
 _NOT_CODE: Final = frozenset(

@@ -68,7 +68,7 @@ def test_only_answers_below_their_threshold_become_unknown(model: bitfleet.Model
     for copy in (strict, bitfleet.load(file), pickle.loads(pickle.dumps(strict))):
         assert copy.thresholds == {label: least}
         assert [each.label for each in copy.classify(list(PICTURES_NHW))] == expected
-    assert "| thresholds |" in card(file.read_bytes())
+    assert card(file.read_bytes()).count("thresholds") == 2
     assert strict.with_thresholds({})._onnx == model._onnx
 
 
@@ -115,5 +115,11 @@ def test_evaluate_writes_a_file_that_keeps_what_it_says(model: bitfleet.Model, t
         if threshold["confidence"]:
             assert (result.right, result.precision) == (threshold["right"], threshold["precision"])
             assert result.precision >= 0.9
+    with pytest.raises(bitfleet.Error, match="have hidden predictions"):
+        strict.evaluate("test").thresholds(0.9)
+    for file in sorted(Path("test").glob("*/*.png"))[4:]:
+        file.unlink()
+    assert typed("--wanted-precision", "0.9", "--out", "few.onnx").exit_code == 1
+    assert not Path("few.onnx").exists()
     for options in (["--wanted-precision", "95"], ["--wanted-precision", "0"], ["--out", "other.onnx"]):
         assert "--wanted-precision" in str(typed(*options).exception) + typed(*options).stderr

@@ -76,7 +76,7 @@ def evaluate(
     thresholds = found.thresholds(wanted_precision) if wanted_precision else ()
     _warn_of_missing(thresholds)
     if out:
-        chosen.with_thresholds(_needed(thresholds)).export(out)
+        _write_with(thresholds, chosen, out)
     if as_json:
         of_thresholds = {"thresholds": [each.as_dict() for each in thresholds]} if thresholds else {}
         print(json.dumps(found.as_dict() | of_thresholds))
@@ -88,7 +88,7 @@ def evaluate(
         _print_thresholds(thresholds, out)
     if report:
         say(str(report), label="report")
-    say(str(found), label="result")
+    say(str(found), label="result without thresholds" if thresholds else "result")
 
 
 def _model(file: Path | None) -> Model:
@@ -148,6 +148,12 @@ def _needed(thresholds: Sequence[Threshold]) -> dict[str, float]:
     return {each.name: each.confidence for each in thresholds if each.confidence}
 
 
+def _write_with(thresholds: Sequence[Threshold], model: Model, out: Path) -> None:
+    if all(each.confidence is None for each in thresholds):
+        raise Error(f"{out} is not written, as no threshold was found: add test pictures, or ask for less precision")
+    model.with_thresholds(_needed(thresholds)).export(out)
+
+
 def _warn_of_missing(thresholds: Sequence[Threshold]) -> None:
     if names := [each.name for each in thresholds if each.confidence is None]:
         why = f"no confidence reaches that precision on {LEAST_KEPT} or more pictures"
@@ -165,8 +171,8 @@ def _print_thresholds(thresholds: Sequence[Threshold], out: Path | None) -> None
             table.add_row(each.name, threshold, kept, with_range(each.precision, each.range))
     console().print(table)
     console().print()
-    if needed := _needed(thresholds):
-        pairs = (f"{json.dumps(name, ensure_ascii=False)} = {least:g}" for name, least in needed.items())
+    if any(each.confidence is not None for each in thresholds):
+        pairs = (f"{json.dumps(name, ensure_ascii=False)} = {least:g}" for name, least in _needed(thresholds).items())
         print(f"for [job] in a fleet's settings:\nthresholds = {{ {', '.join(pairs)} }}\n")
     if out:
         say(str(out), label="written")

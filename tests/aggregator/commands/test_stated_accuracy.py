@@ -30,7 +30,8 @@ def test_status_has_no_figure_for_a_device_without_labels(open_fleet: Opener) ->
 
 
 @pytest.mark.parametrize(
-    ("folders", "is_doubted"), [(["pictures"], True), (["Test"], False), (["set/train", "set/test"], False)]
+    ("folders", "is_doubted"),
+    [(["pictures"], True), (["Test"], False), (["set/test"], False), (["set/train", "set/test"], False)],
 )
 def test_a_fleets_file_gives_a_range_only_for_marked_test_pictures(
     open_fleet: Opener, tmp_path: Path, folders: list[str], is_doubted: bool
@@ -44,4 +45,4 @@ def test_a_fleets_file_gives_a_range_only_for_marked_test_pictures(
     found = model.evaluate(tmp_path / Path(folders[0]).parts[0])
     assert found.may_be_learned == is_doubted
     assert ("range" not in str(found)) == ("too high if the fleet has learned" in str(found)) == is_doubted
-    assert any("cannot recognize its training pictures" in note for note in found.notes) == is_doubted
+    assert any("cannot tell which pictures it has learned from" in note for note in found.notes) == is_doubted

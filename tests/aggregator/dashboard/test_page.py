@@ -520,6 +520,7 @@ def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, server
         Kind.SITE_CLASSES,
         Kind.CAMERA_FOLDER,
         Kind.OFTEN_UNKNOWN,
+        Kind.UNUSED_THRESHOLD,
         Kind.HELPER,
         Kind.NO_EXCHANGE,
         Kind.LEAF_AWAY,

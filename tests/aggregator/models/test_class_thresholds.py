@@ -5,9 +5,11 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
+from support.fleets.solved_fleet import problems
 
 from bitfleet.aggregator.jobs import shared_job
 from bitfleet.aggregator.models.classes import change_class
+from bitfleet.aggregator.problems import Kind
 from bitfleet.protocol.classifier import thresholds
 from bitfleet.protocol.classifier.metadata import facts_in
 
@@ -26,7 +28,7 @@ def restart_with(ladder: Ladder, wanted: dict[str, float]) -> None:
 
 
 @pytest.mark.smoke
-def test_a_change_makes_one_version_of_each_rung_in_use(open_fleet: Opener, caplog) -> None:
+def test_a_change_makes_one_version_of_each_rung_in_use(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (85,)}, "ab", training_share=0.0)
     ladder.budget("b", 50)
     assert offered(ladder, "a") == offered(ladder, "b") == {}
@@ -34,7 +36,7 @@ def test_a_change_makes_one_version_of_each_rung_in_use(open_fleet: Opener, capl
 
     restart_with(ladder, {"Ant": 0.9, "bee": 0, "wasp": 0.5})
     assert offered(ladder, "a") == offered(ladder, "b") == {"ant": 0.9}
-    assert "the thresholds of 'wasp' have no effect" in caplog.text
+    assert problems(ladder.fleet)[Kind.UNUSED_THRESHOLD].summary.endswith("does not have: 'wasp'")
     version = ladder.released().version
     restart_with(ladder, {"wasp": 0.5, "Ant": 0.9})
     ladder.rest()
@@ -53,6 +55,7 @@ def test_they_follow_a_class_that_is_renamed_or_merged(open_fleet: Opener) -> No
     assert offered(ladder, "a") == {"emmet": 0.6, "cat": 0.8}
     change_class(ladder.fleet.context, "cat", same_as="emmet")
     assert offered(ladder, "a") == {"emmet": 0.8}
+    assert Kind.UNUSED_THRESHOLD not in problems(ladder.fleet)
 
 
 @pytest.mark.parametrize("wrong", [0.9, ["cat"], {"cat": 95}, {"cat": True}, {"cat": {"dog": 0.5}}])
