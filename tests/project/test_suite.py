@@ -83,7 +83,6 @@ def test_busy():
 
 def run_suite(folder: Path, *options: str, tests: str = TESTS) -> str:
     (folder / "tests").mkdir(exist_ok=True)
-    (folder / tiers.SECOND_STAGE).touch()
     (folder / "test_a.py").write_text(tests)
     (folder / "test_b.py").write_text(UNMARKED)
     (folder / costs.DURATIONS).write_text('{"test_b.py": 99}')

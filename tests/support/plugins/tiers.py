@@ -78,7 +78,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 def _mark_second_stage(config: pytest.Config, items: list[pytest.Item]) -> None:
     """If a whole stage runs, each file and test that is listed must exist."""
-    listed = tomllib.loads((config.rootpath / SECOND_STAGE).read_text())
+    path = config.rootpath / SECOND_STAGE
+    listed = tomllib.loads(path.read_text()) if path.exists() else {}
     staying = {f"tests/{file}": set(names) for file, names in listed.items()}
     unmatched = {*staying, *(f"{file}::{name}" for file, names in staying.items() for name in names)}
     for item in items:
