@@ -39,7 +39,7 @@ def _path(value: object) -> object:
 
 def _threshold_pairs(value: object) -> object:
     """A job is hashed, and so cannot keep a table."""
-    return value if isinstance(value, tuple) else tuple(thresholds.checked(value).items())
+    return value if isinstance(value, tuple) else tuple(thresholds.validate_confidences(value).items())
 
 
 # Settings files supply lists and strings, whereas code supplies tuples and objects.

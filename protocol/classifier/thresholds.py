@@ -16,7 +16,7 @@ Thresholds = Mapping[str, float]
 """By class name."""
 
 
-def checked(given: object) -> dict[str, float]:
+def validate_confidences(given: object) -> dict[str, float]:
     """Return a user's thresholds, without those of 0. Raises ValueError."""
     if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
         raise ValueError("expected a confidence for each class name, such as 0.9 for 'cat'")
@@ -29,7 +29,7 @@ def checked(given: object) -> dict[str, float]:
 def parse(facts: Mapping[str, str]) -> dict[str, float]:
     """Empty if a file has none, or they are malformed."""
     with suppress(KeyError, ValueError, OverflowError, RecursionError):
-        return checked(json.loads(facts[THRESHOLDS]))
+        return validate_confidences(json.loads(facts[THRESHOLDS]))
     return {}
 
 

@@ -69,10 +69,15 @@ class Threshold:
     @property
     def range(self) -> tuple[float, float] | None:
         """Wilson's 90 % interval of the precision. It is optimistic, since the same pictures chose the threshold."""
-        return accuracy.Claim(self.right, self.kept, groups=self.kept, held_back="").range if self.kept else None
+        return _wilson_range(self.right, self.kept) if self.kept else None
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self) | {"precision": self.precision, "range": self.range}
+
+
+def _wilson_range(right: int, pictures: int) -> tuple[float, float]:
+    """Take the pictures as unrelated."""
+    return accuracy.Claim(right, pictures, groups=pictures, held_back="").range
 
 
 def _lowest_threshold(name: str, predictions: Sequence[Prediction], precision: float) -> Threshold:
@@ -131,7 +136,7 @@ class Evaluation:
     @property
     def range(self) -> tuple[float, float]:
         """Wilson's 90 % interval, which is too narrow if many pictures are alike."""
-        return accuracy.Claim(self.right, self.pictures, groups=self.pictures, held_back="").range
+        return _wilson_range(self.right, self.pictures)
 
     @cached_property
     def confusion(self) -> Mapping[str, Mapping[str, int]]:

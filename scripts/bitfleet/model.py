@@ -285,7 +285,7 @@ class Model:
     def with_thresholds(self, thresholds: Mapping[str, float]) -> "Model":
         """Return a copy that has only these thresholds, also in its exported file."""
         try:
-            wanted = class_thresholds.checked(thresholds)
+            wanted = class_thresholds.validate_confidences(thresholds)
         except ValueError as error:
             raise Error(f"thresholds: {error}") from error
         if unknown := [name for name in wanted if name not in self.classes]:

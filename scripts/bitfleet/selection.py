@@ -213,7 +213,7 @@ def count_learned(facts: Mapping[str, str], source: LabelledPictures, names: Ite
 
 
 def may_be_learned(facts: Mapping[str, str], splits: Splits) -> bool:
-    """A fleet's file has no checksums, which stay on the devices. So only the source can mark its test pictures."""
+    """A fleet's file has no checksums of pictures, so only the source can mark its test pictures."""
     is_of_fleet = "fleet" in facts and LEARNED_ACCURACY not in facts and LEARNED_PICTURES not in facts
     return is_of_fleet and not splits.has_test_split
 

@@ -327,7 +327,7 @@ class GainView(View):
     classes_with_fleet: int | None = None
     devices: int = Field(default=0, description="how many devices the figures come from")
     proven: bool = Field(default=False, description="whether whole days or objects were used for validation")
-    points: int | None = Field(default=None, description="the last figure minus `alone`, if the pictures can tell")
+    points: int | None = Field(default=None, description="the last figure minus `alone`, in percentage points")
     verdict: Verdict
     summary: str = Field(description="the verdict in words")
     notes: list[str] = Field(default=[], description="how the figures were measured, and why any are missing")

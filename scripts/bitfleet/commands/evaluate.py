@@ -144,14 +144,14 @@ def _check_threshold_options(wanted_precision: float | None, out: Path | None) -
     check_output("--out", out, ONNX)
 
 
-def _needed(thresholds: Sequence[Threshold]) -> dict[str, float]:
+def _least_confidences(thresholds: Sequence[Threshold]) -> dict[str, float]:
     return {each.name: each.confidence for each in thresholds if each.confidence}
 
 
 def _write_with(thresholds: Sequence[Threshold], model: Model, out: Path) -> None:
     if all(each.confidence is None for each in thresholds):
         raise Error(f"{out} is not written, as no threshold was found: add test pictures, or ask for less precision")
-    model.with_thresholds(_needed(thresholds)).export(out)
+    model.with_thresholds(_least_confidences(thresholds)).export(out)
 
 
 def _warn_of_missing(thresholds: Sequence[Threshold]) -> None:
@@ -172,7 +172,8 @@ def _print_thresholds(thresholds: Sequence[Threshold], out: Path | None) -> None
     console().print(table)
     console().print()
     if any(each.confidence is not None for each in thresholds):
-        pairs = (f"{json.dumps(name, ensure_ascii=False)} = {least:g}" for name, least in _needed(thresholds).items())
+        by_class = _least_confidences(thresholds)
+        pairs = (f"{json.dumps(name, ensure_ascii=False)} = {least:g}" for name, least in by_class.items())
         print(f"for [job] in a fleet's settings:\nthresholds = {{ {', '.join(pairs)} }}\n")
     if out:
         say(str(out), label="written")
