@@ -80,11 +80,15 @@ class LogRequests:
 
 @dataclass(frozen=True)
 class HoldOut:
-    """Held-out pictures for checking and evaluating exports, with their labels and class names if known."""
+    """Held-out pictures for checking and evaluating exports, with their labels and class names if known.
+
+    `source` is the `test_source` of a device on this machine that has the same files.
+    """
 
     pictures_NCHW: npt.NDArray[np.uint8]
     labels_N: npt.NDArray[np.int64] | None = None
     names_N: npt.NDArray[np.str_] | None = None
+    source: str = ""
 
     def in_fleet(self, classes: tuple[str, ...] | None, labels: Mapping[str, int] | None = None) -> "HoldOut":
         """Relabel with positions in the fleet's class list. Pictures of unknown classes are dropped, unless all are.

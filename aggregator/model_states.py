@@ -7,10 +7,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, computed_field
 
-from bitfleet.aggregator.planner.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy, on_test_pictures
 from bitfleet.aggregator.planner.waits import Why
+from bitfleet.common.number_formats import plural
 from bitfleet.protocol.classifier.gain import Change
 
 
@@ -57,6 +58,76 @@ class RungActivity:
     stage: Annotated[Stage | None, Field(description="of its newest version; null until it is made")]
     requested: bool
     training_requested: bool
+
+
+# --- a device's test pictures ---
+
+
+class ClassTest(BaseModel):
+    """The result on one class."""
+
+    name: str
+    pictures: int
+    right: int
+    predicted: int = Field(description="how many pictures of any class were taken for this one")
+
+    @computed_field(description="null if the class was never predicted")  # type: ignore[prop-decorator]
+    @property
+    def precision(self) -> float | None:
+        return self.right / self.predicted if self.predicted else None
+
+    @computed_field(description="null if the class has no test picture")  # type: ignore[prop-decorator]
+    @property
+    def recall(self) -> float | None:
+        return self.right / self.pictures if self.pictures else None
+
+
+class DeviceTest(BaseModel):
+    """What the very file that a device runs gets on its test pictures, as the device reports it."""
+
+    pictures: int = Field(description="those that count; 0 if all were left out")
+    right: int
+    available: int = Field(description="all in its test folder, of which at most 1,000 are tested")
+    other_classes: int = Field(description="left out, because the model does not have their classes")
+    copies: int = Field(description="left out, because they are training pictures too")
+    unreadable: int
+    classes: list[ClassTest] = Field(description="empty in lists of devices")
+
+    @property
+    def _record(self) -> ModelAccuracy | None:
+        return on_test_pictures(0, self.right / self.pictures, self.pictures) if self.pictures else None
+
+    @computed_field(description="`unknown` counts as wrong")  # type: ignore[prop-decorator]
+    @property
+    def accuracy(self) -> float | None:
+        return self._record.value if self._record else None
+
+    @computed_field(description="holds the accuracy nine times out of ten")  # type: ignore[prop-decorator]
+    @property
+    def range(self) -> tuple[float, float] | None:
+        return self._record.range if self._record else None
+
+    @property
+    def figure(self) -> str:
+        return self._record.figure if self._record else "no usable picture"
+
+    @property
+    def text(self) -> str:
+        return f"{self.figure} on its {plural(self.pictures, 'test picture')}"
+
+    @computed_field(description="sentences on the pictures and classes that were not tested")  # type: ignore[prop-decorator]
+    @property
+    def notes(self) -> list[str]:
+        counts = {
+            "of classes that the model does not have": self.other_classes,
+            "that the device also learns from": self.copies,
+            "that cannot be read": self.unreadable,
+            "beyond the sample": self.available - self.pictures - self.other_classes - self.copies - self.unreadable,
+        }
+        notes = [f"Left out: {plural(count, 'test picture')} {why}." for why, count in counts.items() if count > 0]
+        if sum(bool(each.pictures) for each in self.classes) == 1:
+            notes.append("All test pictures are of one class, so the figure says nothing about the others.")
+        return notes
 
 
 # --- fine-tuning ---

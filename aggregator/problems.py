@@ -61,6 +61,8 @@ class Kind(StrEnum):
     SITE_CLASSES = "classes-from-one-site"
     CAMERA_FOLDER = "camera-folder"
     OFTEN_UNKNOWN = "often-unknown"
+    LOW_CONFIDENCE = "low-confidence"
+    WEAK_SITE = "weak-site"
     UNUSED_THRESHOLD = "unused-threshold"
     ERROR = "error"
     QUESTION = "question"

@@ -21,6 +21,7 @@ from bitfleet.aggregator.api.views.devices import (
     DeviceDetail,
     DeviceView,
     LogView,
+    class_table,
     device_table,
     not_asked,
     not_fine_tuning,
@@ -157,6 +158,10 @@ def explanation(device: DeviceDetail, *, verbose: bool = False) -> RenderableTyp
     if model := device.model:
         accuracy = f"accuracy {device.accuracy}" if device.accuracy else model_accuracy(model)
         parts.append(shown(f"{model_title(model)}: {accuracy}"))
+    if device.confidence is not None:
+        parts.append(shown(f"Mean confidence over about the last day: {device.confidence:.0%}"))
+    if test := device.test:
+        parts += [drawn(class_table(test))] if test.classes else map(shown, test.notes)
     return Group(*parts, *_troubles(device), *(_details(device) if verbose else ()))
 
 

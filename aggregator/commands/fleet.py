@@ -258,6 +258,8 @@ def _live_table(status: StatusView, devices: Sequence[Live]) -> Table[Live]:
 
     def accuracy(device: Live) -> str:
         """A rung has several versions in use if some of them are pinned."""
+        if device.test and device.test.pictures:
+            return ""
         pinned = device.pin.version if device.pin and device.pin.has_arrived else None
         of_rung = [model for model in status.models if model.rung == device.model_precision]
         same = [model for model in of_rung if (model.version if model.is_pinned else None) == pinned] or of_rung
@@ -280,6 +282,7 @@ def _live_table(status: StatusView, devices: Sequence[Live]) -> Table[Live]:
         Column("progress", lambda row: f"{row.progress:.0%}" if row.task and row.status != Status.OFFLINE else ""),
         Column(rung_heading(status.rungs), rung),
         Column("pin", lambda row: pin_cell(row.pin)),
+        Column("tested here", lambda row: row.test.figure if row.test else ""),
         Column("fleet's accuracy", accuracy),
         Column("J a day", planned_against_limit),
         Column("budget used", lambda row: used(row.budget_used)),

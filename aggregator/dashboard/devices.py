@@ -15,12 +15,13 @@ from bitfleet.aggregator.api.queries.devices import (
     device_ids,
     group_names,
 )
+from bitfleet.aggregator.api.queries.energy import confidence_by_day
 from bitfleet.aggregator.api.queries.fleet import leaf_views, problems_view
 from bitfleet.aggregator.api.queries.installations import installations_of
 from bitfleet.aggregator.api.queries.ladder import ladder_view
 from bitfleet.aggregator.api.queries.members import applicant_views, token_views
 from bitfleet.aggregator.api.queries.page import chosen_precisions, device_account, model_file, pace_of, sorted_devices
-from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView, device_table
+from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView, class_table, device_table
 from bitfleet.aggregator.api.views.energy import DayView, day_table
 from bitfleet.aggregator.api.views.explanation import alternative_table, decision, rung_table
 from bitfleet.aggregator.api.views.fleet import leaf_table
@@ -110,6 +111,7 @@ _CAMERA_PAGE: Final = re.compile(r"https?://[\w.:\[\]-]+/", re.ASCII)
 """A device could otherwise make the link run a script."""
 _RECEIPTS: Final = 10
 _INSTALLATIONS: Final = 5
+_CONFIDENCE_S: Final = 90 * 86_400.0
 
 
 def read_device(visit: Visit, session: JobSession) -> Variables:
@@ -140,6 +142,8 @@ def read_device(visit: Visit, session: JobSession) -> Variables:
         "alternatives": alternative_table(device),
         "ladder": ladder,
         "ladder_chart": ladder_chart(ladder),
+        "classes": device.test and class_table(device.test),
+        "confidence_chart": _confidence_chart(visit, session, name),
         "receipts": device.receipts[:_RECEIPTS],
         **_installations(visit, session, name),
     }
@@ -158,6 +162,13 @@ def _installations(visit: Visit, session: JobSession, name: str) -> Variables:
         "has_earlier": bool(page.next),
         "step": _INSTALLATIONS,
     }
+
+
+def _confidence_chart(visit: Visit, session: JobSession, name: str) -> Variables | None:
+    points = confidence_by_day(session, name, visit.now - _CONFIDENCE_S)
+    if not points:
+        return None
+    return {"kind": "accuracy", "title": "mean confidence", "series": {"confidence": points}, "marks": []}
 
 
 def _question(device: DeviceDetail) -> str:

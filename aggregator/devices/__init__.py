@@ -27,6 +27,8 @@ SAME_ERROR_S: Final = 30.0
 """The tolerance for recognizing a repeated error. Telemetry is buffered, so the computed start time varies."""
 MAX_TELEMETRY_PER_S: Final = 100
 """The maximum telemetry rate of the whole fleet. Handling it takes about 5 % of a core."""
+CONFIDENCE_HALF_LIFE_S: Final = 12 * 3600.0
+"""Long enough that one dark hour does not decide a device's mean confidence."""
 _ALL: Final = true()
 
 
@@ -48,6 +50,8 @@ def on_birth(device: Device, birth: Birth, now: float) -> bool:
         return False
     if returns(device, birth):
         device.seen_at = now
+    if device.report.day_answers and birth.source.hex() != device.info_or_blank.source:
+        device.report |= DeviceReport(day_answers=0.0)  # new labels are the remedy for a low confidence
     device.session = birth.session
     device.info = DeviceInfo.of(birth)
     return True
@@ -65,7 +69,7 @@ def on_telemetry(device: Device, telemetry: Telemetry, now: float, clock_s: floa
         error_at = error_began_at
     before = device.report
     has_moved = telemetry.task and (telemetry.task, telemetry.progress) != (before.task, before.progress)
-    report = DeviceReport.of(telemetry) | _account(device, telemetry, now)
+    report = DeviceReport.of(telemetry) | _account(device, telemetry, now) | _confidence(before, telemetry, now)
     device.report = report | DeviceReport(
         received_at=now,
         error=error,
@@ -82,6 +86,27 @@ def _account(device: Device, telemetry: Telemetry, now: float) -> DeviceReport:
         return DeviceReport(account=dict(before.account), account_at=before.account_at, account_since=0.0)
     began_at = max(now - telemetry.account.seconds, device.joined_at)
     return DeviceReport(account_at=now, account_since=before.account_since or began_at)
+
+
+def new_answers(before: DeviceReport, telemetry: Telemetry) -> tuple[int, float]:
+    """Return the number of answers since the last report, and the sum of their confidences.
+
+    Totals that do not follow from the last ones add nothing, as after a power cut or with a new card.
+    """
+    answers = telemetry.answered - before.answered
+    confidence = telemetry.confidence - before.confidence
+    if answers <= 0 or not 0 < confidence <= answers + 1:
+        return 0, 0.0
+    return answers, min(confidence, answers)
+
+
+def _confidence(before: DeviceReport, telemetry: Telemetry, now: float) -> DeviceReport:
+    answers, confidence = new_answers(before, telemetry)
+    kept = before.day_answers * 0.5 ** (max(0.0, now - before.received_at) / CONFIDENCE_HALF_LIFE_S)
+    if not kept + answers:
+        return DeviceReport()
+    mean = (kept * before.day_confidence + confidence) / (kept + answers)
+    return DeviceReport(day_answers=kept + answers, day_confidence=mean)
 
 
 def last_error(device: Device) -> tuple[str, float]:

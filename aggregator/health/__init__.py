@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.health import accuracy, breakdowns, differences, labels, overspending, pins
+from bitfleet.aggregator.health import accuracy, breakdowns, differences, labels, overspending, pins, sites
 from bitfleet.aggregator.health.finding import find, of_job, urgency, verdict
 from bitfleet.aggregator.health.maintenance.repair import Scrubber
 from bitfleet.aggregator.health.reading import read
@@ -56,6 +56,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
             own += labels.camera_folders(session, context)
             own += labels.unused_thresholds(session, context)
         own += labels.often_unknown(session, context)
+        own += sites.problems(session, context)
         own += pins.problems(session, context, is_leaf=facts.is_leaf)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)

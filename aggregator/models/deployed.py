@@ -13,13 +13,11 @@ from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.model_states import Deployed
 from bitfleet.aggregator.models import evaluation, versions
 from bitfleet.aggregator.models.evaluation import is_trusted
-from bitfleet.aggregator.planner.accuracy import Basis, ModelAccuracy
 from bitfleet.aggregator.planner.records import read_stage
 from bitfleet.aggregator.storage import columns, stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.common.number_formats import plural
-from bitfleet.protocol.classifier.accuracy import APPLIES_TO
 from bitfleet.protocol.classifier.gain import Gain, Verdict
 from bitfleet.protocol.stored import from_stored
 
@@ -123,48 +121,6 @@ def describe_accuracy(running: Sequence[Deployed]) -> str:
         return f"{mean_accuracy(running):.1%} mean accuracy, the lowest {lowest:.1%} on {plural(count, 'device')}"
     rest = (f"{accuracy:.1%} on {number:,}" for accuracy, number in others)
     return ", ".join([f"{best:.1%} accuracy on {plural(count, 'device')}", *rest])
-
-
-# --- the accuracy on one device, which may be far from that on the whole fleet's pictures ---
-
-
-def accuracy_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> float | None:
-    """Return one figure for a device: its own, or else the fleet's. Without labels it has none."""
-    if not device.info_or_blank.samples:
-        return None
-    return (_own_accuracy(device, row, of_fleet) or of_fleet).value
-
-
-def describe_accuracy_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> str:
-    """Say what is known of the accuracy on a device, and give the fleet's."""
-    if not device.info_or_blank.samples:
-        return f"not known on this device, which has no labels; the fleet's is {of_fleet.text}"
-    if of_fleet.has_small_classes:
-        return of_fleet.text
-    own = _own_accuracy(device, row, of_fleet)
-    if own is None:
-        return f"not measured on this device yet; the fleet's is {of_fleet.text}"
-    return own.text if own.text == of_fleet.text else f"{own.text} here; the fleet's is {of_fleet.text}"
-
-
-def _own_accuracy(device: Device, row: Model, of_fleet: ModelAccuracy) -> ModelAccuracy | None:
-    """Return what a device has measured on its own pictures with the classifier that it runs, if anything."""
-    info = device.info_or_blank
-    pictures = sum(each.pictures for each in info.answers)
-    if not pictures or info.rated != row.held_out:
-        return None
-    right = sum(each.pictures for each in info.answers if each.label == each.answer)
-    is_grouped = info.held_back in APPLIES_TO and info.groups > 0
-    basis = Basis(info.held_back) if is_grouped else Basis.SIMILAR
-    return ModelAccuracy(
-        version=row.version,
-        value=right / pictures,
-        basis=Basis.SEEN if of_fleet.basis is Basis.SEEN else basis,
-        pictures=max(pictures, info.samples) if row.trained else pictures,
-        measured=pictures,
-        groups=info.groups if is_grouped else pictures,
-        devices=1,
-    )
 
 
 # --- what devices gain from the fleet; only those that have the same figures are added together ---

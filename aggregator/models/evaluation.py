@@ -239,7 +239,7 @@ def _on_devices(session: JobSession, context: JobContext | None, row: Model) -> 
     total = _Total.of(found, None if stored else row)
     if not total.answers:
         return stored
-    reported = total.estimate(row.version, len(row.coverage or _Names(session).all))
+    reported = total.estimate(row.version, len(row.coverage or ClassNames(session).all))
     if stored is None:
         return reported
     if reported is None or reported.pictures < total.answers.total():
@@ -254,7 +254,7 @@ def by_version(session: JobSession, context: JobContext) -> dict[int, Evaluation
     rows = _evaluated(session, _held_out(found))
     if not rows:
         return {}
-    names = _Names(session)
+    names = ClassNames(session)
     return {row.version: _evaluation(row, found, _validated(session, context, row), names) for row in rows}
 
 
@@ -268,7 +268,7 @@ def _held_out(found: Iterable[Mapping[str, Any]]) -> set[str]:
 
 
 def _evaluation(
-    row: Model, found: Sequence[Mapping[str, Any]], validated: ModelAccuracy | None, names: "_Names"
+    row: Model, found: Sequence[Mapping[str, Any]], validated: ModelAccuracy | None, names: "ClassNames"
 ) -> Evaluation:
     """If devices on other rungs have scored a version too, their reports tell which classes can be measured."""
     total = _Total.of(found, row)
@@ -338,7 +338,7 @@ def newest(session: JobSession, context: JobContext) -> Evaluation | None:
     return max(by_rung.values(), key=lambda found: found.reported, default=None)
 
 
-class _Names:
+class ClassNames:
     """Replaces labels with class names, combining names that mean the same class."""
 
     def __init__(self, session: JobSession) -> None:

@@ -4,7 +4,7 @@ A version has only its own scores. Rungs are ranked by each device's last score 
 needs no measurement before it is released, and devices that are never online together can still measure one rung.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
 
@@ -12,15 +12,33 @@ import numpy as np
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import test_pictures, versions
-from bitfleet.aggregator.planner.accuracy import ModelAccuracy, Result, Results, estimate, on_test_pictures, paired_with
+from bitfleet.aggregator.planner.accuracy import (
+    GROUPED_SHARE,
+    ModelAccuracy,
+    Result,
+    Results,
+    estimate,
+    on_test_pictures,
+    paired_with,
+)
+from bitfleet.aggregator.planner.records import read_common_test
+from bitfleet.aggregator.planner.site_tests import (
+    AGGREGATOR,
+    SiteResult,
+    SiteResults,
+    accuracy_in,
+    are_enough,
+    pictures_in,
+)
 from bitfleet.aggregator.storage import entries, stored_devices, stored_models, stored_tasks
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import BackboneScores, Model
 from bitfleet.aggregator.transport.leaves.messages import ModelFile
-from bitfleet.protocol.classifier.accuracy import are_most, are_too_few
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO, are_most, are_too_few
 from bitfleet.protocol.classifier.held_out import Grouping, Score
 from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS
+from bitfleet.protocol.wire.testing import CommonTest
 
 MOST_DEVICES: Final = 100
 """More devices would not make the accuracy more certain."""
@@ -39,6 +57,7 @@ class DeviceScore:
         source: identifies the device's pictures at that time.
         validation_accuracy: on the `held_back` pictures alone.
         is_unasked: whether it came with the device's evaluation of its installed model, rather than in a round.
+        twin_share, test_source, test: as in `ScoreReport`.
     """
 
     score: Score
@@ -47,10 +66,13 @@ class DeviceScore:
     validation_accuracy: float | None = None
     is_unasked: bool = False
     grouping: Grouping | None = None
+    twin_share: float = 0.0
+    test_source: str = ""
+    test: CommonTest | None = None
 
-    def may_be_of(self, source: str) -> bool:
-        """Whether it was measured on these pictures, as far as that is known."""
-        return self.source == source or not (self.source and source)
+    def may_be_of(self, source: str, test_source: str) -> bool:
+        """Whether it was measured on these labelled and test pictures, as far as that is known."""
+        return self.test_source == test_source and (self.source == source or not (self.source and source))
 
 
 Scores = Mapping[str, DeviceScore]
@@ -66,6 +88,9 @@ def decode(stored: Stored, version: int) -> dict[str, DeviceScore]:
             entry.get("validation_accuracy"),
             entry.get("is_unasked", False),
             _grouping_in(entry),
+            entry.get("twin_share", 0.0),
+            entry.get("test_source", ""),
+            read_common_test(entry["test"]) if "test" in entry else None,
         )
         for device, entry in stored.items()
     }
@@ -84,7 +109,10 @@ def _encode(measured: DeviceScore) -> dict[str, Any]:
     entry |= entry.pop("score")
     if grouping := measured.grouping:
         entry["grouping"] = [grouping.held_back, grouping.groups, hex(grouping.class_bits)]
-    return {key: value for key, value in entry.items() if value is not None}
+    if measured.test:
+        entry["test"]["labels"] = list(measured.test.labels)  # as the database returns them
+    optional = {"twin_share", "test_source"}
+    return {key: value for key, value in entry.items() if value or not (value is None or key in optional)}
 
 
 def of_version(row: Model) -> Scores:
@@ -119,6 +147,14 @@ def only(scores: Scores, devices: Collection[str]) -> Scores:
 def total(scores: Scores) -> Score:
     parts = [measured.score for measured in scores.values()]
     return Score(*(sum(getattr(part, column.name) for part in parts) for column in fields(Score)))
+
+
+def are_on_similar(scores: Scores) -> bool:
+    """Whether hardly any validation pictures are of other days or objects. False if the devices do not say."""
+    if not scores or any(each.grouping is None for each in scores.values()):
+        return False
+    grouped = {name: each for name, each in scores.items() if each.grouping and each.grouping.held_back in APPLIES_TO}
+    return total(grouped).held_back < GROUPED_SHARE * total(scores).held_back
 
 
 def _has_validation(scores: Scores) -> bool:
@@ -179,7 +215,9 @@ def _other_rungs(session: JobSession, backbone: str) -> dict[Model, Stored]:
 
 
 def _lags(entry: Mapping[str, Any] | None, row: Model, newer: DeviceScore) -> bool:
-    return entry is not None and not (entry["version"] == row.version and newer.may_be_of(entry.get("source", "")))
+    if entry is None:
+        return False
+    return entry["version"] != row.version or not newer.may_be_of(entry.get("source", ""), entry.get("test_source", ""))
 
 
 def _drop_earlier(rungs: Iterable[Stored], device: str) -> None:
@@ -209,6 +247,7 @@ def remove_devices(session: JobSession, row: Model, devices: Collection[str]) ->
 
 _VALIDATED: Final = "validated"
 _TESTED: Final = "tested"
+_ON_DEVICES: Final = "tested_on_devices"
 _TEST_SET: Final = "test_set"
 _TEST_LABELS: Final = "test_labels"
 
@@ -224,7 +263,29 @@ def validated_accuracy(row: Model) -> ModelAccuracy | None:
 
 
 def tested_accuracy(row: Model) -> ModelAccuracy | None:
-    return _read_accuracy(row, _TESTED)
+    """Return the accuracy on the test pictures of all sites, if they are enough."""
+    if not row.accuracies.get(_ON_DEVICES):
+        return _read_accuracy(row, _TESTED)
+    results = site_results(row, of_version(row))
+    if not are_enough(results, len(row.coverage)):
+        return None
+    accuracy = on_test_pictures(row.version, accuracy_in(results), pictures_in(results), len(results))
+    fleet_devices = (row.accuracies.get(_VALIDATED) or {}).get("fleet_devices", 0)
+    return accuracy if AGGREGATOR in results else accuracy.model_copy(update={"fleet_devices": fleet_devices})
+
+
+def site_results(row: Model, measured: Scores) -> SiteResults:
+    """Return the results on test pictures: the devices' in their scores, and the aggregator's for this version."""
+    owners = {each.test_source: device for device, each in sorted(measured.items()) if each.test}  # a shared folder
+    results = {
+        device: SiteResult(source, test.pictures, test.right, frozenset(test.labels))
+        for source, device in owners.items()
+        if (test := measured[device].test)
+    }
+    if own := _read_accuracy(row, _TESTED):
+        source = row.accuracies.get(_TEST_LABELS, "")
+        results[AGGREGATOR] = SiteResult(source, own.pictures, round(own.value * own.pictures))
+    return results
 
 
 def has_small_classes(row: Model) -> bool:
@@ -267,6 +328,8 @@ def record_scores(session: JobSession, backbone: str, new: Scores) -> None:
     before = {row: _own_results(row) for row in rows}
     _store_scores(session, backbone, new)
     for row, results in before.items():
+        if any(each.test for each in new.values()):
+            row.accuracies = row.accuracies | {_ON_DEVICES: True}  # spares the other fleets a look at every score
         if results != _own_results(row):
             _renew_accuracy(session, row)
 
@@ -289,9 +352,17 @@ def _renew_accuracy(session: JobSession, row: Model) -> None:
     references = {rung: results_of(only(decode(stored[rung], 0), present)) for rung in stored}
     reference = references.pop(row.rung, {})
     accuracy = estimate(row.version, len(row.coverage), own, [reference, *references.values()])
+    if accuracy and row.trained and (pretrained := _before_fine_tuning(row, own, [reference, *references.values()])):
+        accuracy = accuracy.without_unproven_gain(pretrained.value)
     store_validated(row, accuracy and _with_circumstances(session, row, accuracy))
     if not row.trained and (own.keys() >= reference.keys() or not paired_with(own, reference)):
         entries.REFERENCE_SCORES.put(session, stored | {row.rung: {device: row.scores[device] for device in own}})
+
+
+def _before_fine_tuning(row: Model, own: Results, references: Sequence[Results]) -> ModelAccuracy | None:
+    """Return the figure of the first reference that the same devices have measured."""
+    alike = next((each for each in references if paired_with(own, each)), None)
+    return estimate(row.version, len(row.coverage), alike) if alike else None
 
 
 def count_unrecorded(session: JobSession, row: Model) -> int:

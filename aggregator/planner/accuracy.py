@@ -64,6 +64,7 @@ class ModelAccuracy(BaseModel):
     fleet_devices: int = Field(default=0, description="all that had pictures when it was measured")
     has_small_classes: bool = Field(default=False, description="whether most are too small to cross-validate")
     unrecorded_devices: int = Field(default=0, description="those that may validate with pictures they fine-tuned on")
+    unproven_gain: float = Field(default=0.0, description="of fine-tuning on similar pictures; `value` leaves it out")
     previous_basis: Basis | None = Field(default=None, description="that of the rung's figure until `basis_since`")
     basis_since: float = Field(default=0.0, description="in seconds since 1970; 0 without a `previous_basis`")
 
@@ -87,6 +88,8 @@ class ModelAccuracy(BaseModel):
         if self.has_small_classes:
             return f"{self.figure}, {TOO_FEW}"
         text = f"{self.figure} {self.applies_to}"
+        if self.unproven_gain:
+            text += ", before fine-tuning"
         if self._small_parts:
             text += f", from {' and '.join(self._small_parts)}"
         return f"{text}. {COPIES_WARNING}" if self.may_be_copies else text
@@ -122,6 +125,16 @@ class ModelAccuracy(BaseModel):
             )
         return found
 
+    def without_unproven_gain(self, pretrained: float) -> "ModelAccuracy":
+        """Limit a fine-tuned model's figure on similar pictures, which it may have learned by heart."""
+        if self.basis is not Basis.SIMILAR or self.value <= pretrained:
+            return self
+        return self.model_copy(update={"value": pretrained, "unproven_gain": self.value - pretrained})
+
+    @property
+    def with_unproven_gain(self) -> float:
+        return self.value + self.unproven_gain
+
     def with_change_of_basis(self, earlier: "ModelAccuracy", made_at: float) -> "ModelAccuracy":
         """Note a change of basis since the rung's `earlier` figure, or one that is still recent."""
         if Basis.UNKNOWN in {self.basis, earlier.basis}:
@@ -156,11 +169,16 @@ class ModelAccuracy(BaseModel):
     @property
     def method(self) -> str:
         """A sentence on how it was measured."""
+        if self.basis is Basis.TEST and self.devices:
+            return f"Measured with the common classifier, on the test pictures of {plural(self.devices, 'site')}."
         if self.basis is Basis.TEST:
             return "The aggregator ran the exported file on the test pictures."
         where = f"{plural(self.pictures, 'picture')} on {plural(self.devices, 'device')}"
         if self.basis is Basis.SEEN:
             return f"Measured on {where}."
+        if self.unproven_gain:
+            points = plural(max(1, round(100 * self.unproven_gain)), "point")
+            return f"Cross-validated on {where}. Fine-tuning has added {points}, which may not hold on new pictures."
         if self.measured < self.pictures:
             return f"Estimated for {where}, from its gain over a pretrained model on {self.measured:,} of them."
         return f"Cross-validated on {where}."
@@ -221,9 +239,16 @@ def estimate(version: int, classes: int, own: Results, references: Sequence[Resu
     )
 
 
-def on_test_pictures(version: int, value: float, pictures: int) -> ModelAccuracy:
+def on_test_pictures(version: int, value: float, pictures: int, sites: int = 0) -> ModelAccuracy:
+    """`sites` is 0 if only the aggregator has any."""
     return ModelAccuracy(
-        version=version, value=value, basis=Basis.TEST, pictures=pictures, measured=pictures, groups=pictures
+        version=version,
+        value=value,
+        basis=Basis.TEST,
+        pictures=pictures,
+        measured=pictures,
+        groups=pictures,
+        devices=sites,
     )
 
 

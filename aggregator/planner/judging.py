@@ -8,8 +8,9 @@ from itertools import zip_longest
 from typing import Final
 
 from bitfleet.aggregator.planner.runs import Run
+from bitfleet.aggregator.planner.site_tests import PairedTests
 from bitfleet.aggregator.planner.waits import some_of
-from bitfleet.protocol.classifier.gain import Difference
+from bitfleet.protocol.classifier.gain import REPORTED_SIGMAS, Difference
 from bitfleet.protocol.classifier.held_out import Score
 
 # --- nothing learned is lost: the pictures of each class behind two models ---
@@ -88,6 +89,10 @@ PATIENCE_S: Final = 7 * 86_400.0
 """How long a comparison waits for devices that connect only now and then."""
 SIGNIFICANT_SIGMAS: Final = 2.0
 """A gain of this many standard errors is worth another training."""
+LIKELY_SIGMAS: Final = 1.0
+"""Test pictures overrule validation if they differ from it by this many standard errors."""
+MANY_TWINS: Final = 0.25
+"""If this share of the pictures has a twin, they show few different things, which fine-tuning learns by heart."""
 SMALL_FLEET: Final = 100
 """With fewer validation pictures, a fleet has so few to train on that fine-tuning can overfit."""
 DIVERGENCE_LOSS: Final = 0.3
@@ -105,6 +110,11 @@ class Comparison:
         waited_s: the age of the trained version.
         required_sigmas: the gain that a small fleet must exceed, in standard errors, if any.
         tolerated_sigmas: the loss that is put down to chance, likewise.
+        accuracy: the difference in accuracy on the validation pictures.
+        tests: the results on test pictures, if there are enough.
+        is_on_similar: whether most validation pictures are of the same day or object as the training pictures.
+        needs_proof: whether the evidence is so weak that only a clear gain counts.
+        goes_back: whether the candidate is the pretrained network, and the version in use the trained one.
     """
 
     before: Score = field(default_factory=Score)
@@ -114,6 +124,20 @@ class Comparison:
     waited_s: float = 0.0
     required_sigmas: float | None = None
     tolerated_sigmas: float = Run().tolerated_sigmas
+    accuracy: Difference | None = None
+    classes: int = 0
+    tests: PairedTests | None = None
+    is_on_similar: bool = False
+    needs_proof: bool = False
+    goes_back: bool = False
+
+    @property
+    def has_clear_gain(self) -> bool:
+        """On the validation pictures. With two classes, their score is the accuracy on another scale."""
+        if self.accuracy is None:
+            return False
+        score = Difference.of_scores(self.before.validation_score, self.after.validation_score, self.after.held_back)
+        return self.accuracy.is_gain(REPORTED_SIGMAS) or (self.classes > 2 and score.is_gain(REPORTED_SIGMAS))
 
 
 class Outcome(StrEnum):
@@ -154,6 +178,31 @@ def judge(comparison: Comparison, *, is_measured: bool, has_baseline: bool) -> J
 
 
 def outcome_of(comparison: Comparison) -> Outcome | None:
+    """Test pictures come first, and validation decides what they leave open. None if there is nothing to compare."""
+    if comparison.goes_back:
+        return Outcome.GAINED if _is_pretrained_better(comparison) else Outcome.UNPROVEN
+    validated = _by_validation(comparison)
+    if comparison.tests and validated is not Outcome.RUINED:
+        is_backed = validated in {Outcome.GAINED, Outcome.LEVEL} and not comparison.is_on_similar
+        if comparison.tests.is_gain():
+            return Outcome.GAINED
+        if comparison.tests.difference.is_loss(LIKELY_SIGMAS if is_backed else 0.0):
+            return Outcome.WORSE
+        if comparison.tests.is_gain(LIKELY_SIGMAS):
+            return validated if is_backed else Outcome.LEVEL
+    if validated in {Outcome.GAINED, Outcome.LEVEL} and comparison.needs_proof and not comparison.has_clear_gain:
+        return Outcome.UNPROVEN
+    return validated
+
+
+def _is_pretrained_better(comparison: Comparison) -> bool:
+    tests = comparison.tests
+    if tests and (tests.is_gain() or tests.difference.is_loss(0.0)):
+        return tests.is_gain()
+    return comparison.has_clear_gain and not comparison.is_on_similar
+
+
+def _by_validation(comparison: Comparison) -> Outcome | None:
     """Compare the mean validation scores. None if no held-back picture was measured with both versions."""
     before = comparison.before
     after = comparison.after

@@ -31,6 +31,13 @@ class MakeRung:
 
 
 @dataclass(frozen=True, slots=True)
+class JudgeAgain:
+    """Make the pretrained network the candidate of a fine-tuned rung, which it replaces only if it is better."""
+
+    rung: str
+
+
+@dataclass(frozen=True, slots=True)
 class ShareLayers:
     """Make the top rung's trained layers the candidate of a lower rung."""
 
@@ -85,7 +92,7 @@ class Merge:
     version: int
 
 
-Action = MakeRung | ShareLayers | Derive | Solve | FlipPictures | Measure | Train | Merge
+Action = MakeRung | JudgeAgain | ShareLayers | Derive | Solve | FlipPictures | Measure | Train | Merge
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +219,15 @@ def _optional_work(fleet: Snapshot, *, is_idle: bool) -> Iterator[Action | Wait]
     for rung in fleet.rungs if is_idle and not is_training else ():  # measuring would hold it up after every label
         if rung.released is not None and rung.released.score.pictures:
             yield from _measure(rung, rung.released)
+        if rung.has_new_evidence and _is_settled(rung) and fleet.paused is None:
+            yield JudgeAgain(rung.name)
     yield from _training(fleet)
+
+
+def _is_settled(rung: RungState) -> bool:
+    """Whether nothing else is about to replace a rung's backbone."""
+    is_replaced = rung.candidate is not None or rung.is_superseded or rung.is_refit_due
+    return rung.is_wanted and rung.is_quantized and not is_replaced
 
 
 def _is_on_its_way(rung: RungState) -> bool:

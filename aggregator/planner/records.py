@@ -14,19 +14,10 @@ from bitfleet.protocol.classifier.conflicts import Cause
 from bitfleet.protocol.costs.limits import ENERGY
 from bitfleet.protocol.costs.picture_price import reading_mj_at
 from bitfleet.protocol.stored import from_stored
-from bitfleet.protocol.wire.messages import (
-    Answers,
-    Backend,
-    Birth,
-    Cost,
-    EnergySource,
-    Fault,
-    FrameCost,
-    StageResult,
-    Telemetry,
-)
+from bitfleet.protocol.wire.messages import Backend, Birth, Cost, EnergySource, Fault, FrameCost, StageResult, Telemetry
 from bitfleet.protocol.wire.spending import BudgetUse, Spending
 from bitfleet.protocol.wire.tasks import SAVING_ENERGY
+from bitfleet.protocol.wire.testing import Answers, CommonTest, FileTest
 
 Json = dict[str, Any]
 _EMPTY: Final[Mapping[str, Any]] = MappingProxyType({})
@@ -92,6 +83,14 @@ def read_answers(stored: Json) -> Answers:
     return from_stored(Answers, stored)
 
 
+def _file_test(stored: Json) -> FileTest:
+    return from_stored(FileTest, stored, answers=tuple(map(read_answers, stored["answers"])))
+
+
+def read_common_test(stored: Mapping[str, Any]) -> CommonTest:
+    return from_stored(CommonTest, stored, labels=tuple(stored["labels"]))
+
+
 def read_stage(stored: Json) -> StageResult:
     return from_stored(StageResult, stored)
 
@@ -140,6 +139,9 @@ _IRRELEVANT_TO_CHOICE: Final = frozenset(
         "stages",
         "score",
         "validation_accuracy",
+        "test_source",
+        "file_test",
+        "common_test",
     }
 )
 
@@ -204,6 +206,9 @@ class DeviceInfo(Record):
     installations: tuple[()] = ()
     """Never stored here, since they have a table of their own."""
     is_pinned: bool = False
+    test_source: str = ""
+    file_test: Sequence[FileTest] = _list_of(_file_test)
+    common_test: Sequence[CommonTest] = _list_of(read_common_test)
 
     @classmethod
     def of(cls, birth: Birth) -> Self:
@@ -236,6 +241,8 @@ class DeviceReport(Record):
         pictures_per_day, idle_j_per_day, overhead_j_per_day: from its account if it has a budget; 0 if unknown.
         waiting_j_per_day: that of `use`, without its noise.
         recent: its account since the budget was set, for up to a day. It ends at `recent_until`, on `recent_rung`.
+        day_confidence: the mean over its answers of about the last day, since its own labels last changed.
+        day_answers: their number, of which older ones count less.
     """
 
     lifecycle: str = ""
@@ -256,6 +263,10 @@ class DeviceReport(Record):
     budget_use: Mapping[str, Any] = _EMPTY
     recent_pictures: int = 0
     recent_unknown: int = 0
+    answered: int = 0
+    confidence: float = 0.0
+    day_answers: float = 0.0
+    day_confidence: float = 0.0
     received_at: float = 0.0
     error_at: float = 0.0
     clock_ahead_s: float = 0.0

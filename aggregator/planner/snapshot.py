@@ -72,6 +72,7 @@ class RungState:
         is_superseded: whether it is to be made again, from another network or in place of an earlier release's weights.
         is_training_requested: whether someone has asked for its training, which then begins even without errors.
         teacher: the four-bit rung that it is made from once that is trained, if any.
+        has_new_evidence: whether its fine-tuning is due to be judged again.
     """
 
     name: str
@@ -91,6 +92,7 @@ class RungState:
     is_superseded: bool = False
     is_training_requested: bool = False
     teacher: str = ""
+    has_new_evidence: bool = False
 
     @property
     def is_awaited(self) -> bool:

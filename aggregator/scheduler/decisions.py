@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple, Self, assert_never
@@ -174,7 +174,8 @@ def _offered_with(row: Device) -> tuple[str, int, str]:
 
 TURN_S: Final = 10.0
 """How long a round of sums or scores may keep other work waiting. Answers that come later count too."""
-_MAKERS: Final = {
+_MAKERS: Final[Mapping[type, Callable[[JobContext, int, str], None]]] = {
+    next_work.JudgeAgain: partial(candidates.make_rung, competes=True),
     next_work.MakeRung: candidates.make_rung,
     next_work.ShareLayers: candidates.make_from_shared_layers,
     next_work.Derive: candidates.make_from_teacher,
@@ -292,7 +293,7 @@ def _quantize(view: FleetView, rung: str) -> None:
 
 def _carry_out(view: FleetView, action: Action) -> Due:
     rung = action.rung
-    if isinstance(action, next_work.MakeRung | next_work.ShareLayers | next_work.Derive):
+    if isinstance(action, next_work.MakeRung | next_work.JudgeAgain | next_work.ShareLayers | next_work.Derive):
         return partial(_MAKERS[type(action)], view.context, view.number, rung)
     base = view.session.get_one(Model, action.version)
     match action:

@@ -17,6 +17,7 @@ from typing import Final, Self
 
 from sqlalchemy import func, select
 
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import DeviceReport
@@ -156,8 +157,11 @@ def book_telemetry(session: JobSession, job: Job, device: Device, telemetry: Tel
     if spent.seconds > possible_s:
         spent *= possible_s / spent.seconds
     since = before.account_at or now - spent.seconds
+    answers, confidence = devices.new_answers(before, telemetry)
     figures = {
         "pictures": spent.pictures,
+        "answers": answers,
+        "confidence": confidence,
         "idle_modelled_mj": spent.idle_mj,
         "idle_measured_mj": spent.measured_idle_mj,
         "overhead_modelled_mj": spent.overhead_mj,

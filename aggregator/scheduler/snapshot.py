@@ -34,6 +34,7 @@ from bitfleet.aggregator.scheduler.ladder import (
     carries_labels,
     fine_tuning,
     requests,
+    second_opinions,
     status,
     validation,
     wanted_sums,
@@ -156,6 +157,7 @@ def _rung(
         is_refit_due=teacher is not None,
         is_superseded=is_moving or (row is not None and candidates.is_discarded(view.session, row)),
         teacher=candidates.teacher_of(view.context.job, rung),
+        has_new_evidence=row is not None and second_opinions.is_due(view.session, view.context, row),
     )
 
 

@@ -20,6 +20,7 @@ from bitfleet.aggregator.config import ConfigError
 from bitfleet.aggregator.context import FleetContext, HoldOut, JobContext
 from bitfleet.aggregator.models import ratings
 from bitfleet.aggregator.server.assembly import Submit
+from bitfleet.datasets.test_split import state_of_tests
 from bitfleet.export.errors import ExportError
 from bitfleet.export.pictures import load_pictures
 from bitfleet.protocol.model.architecture import Architecture
@@ -56,7 +57,7 @@ def load_hold_out(path: Path, network: Architecture | None = None, *, by_name: b
         )
     for note in found.notes:
         log.warning("holdout %s: %s", path, note)
-    return HoldOut(found.pictures_NCHW, found.labels_N, found.names_N)
+    return HoldOut(found.pictures_NCHW, found.labels_N, found.names_N, state_of_tests(path.absolute(), None))
 
 
 def _load_npz(path: Path) -> HoldOut:

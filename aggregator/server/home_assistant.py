@@ -28,7 +28,7 @@ from bitfleet.aggregator.api.queries.energy import spent_in_a_day_mj, whole_hist
 from bitfleet.aggregator.api.views.energy import USES
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.health import Problem, Severity
-from bitfleet.aggregator.models import deployed, evaluation
+from bitfleet.aggregator.models import deployed, device_accuracy, evaluation
 from bitfleet.aggregator.scheduler.balance import balances
 from bitfleet.aggregator.storage.feed import Change
 from bitfleet.aggregator.storage.store import JobSession
@@ -326,7 +326,7 @@ def state_of(session: JobSession, device: Device, now: float) -> dict[str, Any]:
     export = session.get(Export, (version, precision))
     accuracy = export.accuracy if export else None
     if (model := session.get(Model, version)) and (record := evaluation.accuracy_of(session, None, model)):
-        accuracy = deployed.accuracy_on(device, model, record)
+        accuracy = device_accuracy.accuracy_on(device, model, record)
     spent_mj = session.scalar(select(func.sum(Energy.energy_mj)).where(Energy.device == device.id)) or 0.0
     return {
         "state": device.status,

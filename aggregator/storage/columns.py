@@ -65,6 +65,9 @@ OWN_BUDGET_J_PER_DAY: Final = _amount(Device.birth["budget_j_per_day"])
 KEEPS_ITS_BUDGET: Final[Condition] = Device.keeps_budget.expression
 LACKS_ENERGY: Final[Condition] = Device.lacks_energy.expression
 GROUPS: Final = _count(Device.birth["groups"])
+TEST_SOURCE: Final = _text(Device.birth["test_source"])
+TESTED_PICTURES: Final = _count(Device.birth["file_test", 0, "pictures"])
+TESTED_RIGHT: Final = _count(Device.birth["file_test", 0, "right"])
 HAS_BUDGET: Final[Condition] = (Device.budget != MAINS) & ((Device.budget != "") | Device.has_own_budget)
 """The operator's budget, or else the device's own."""
 
@@ -84,6 +87,8 @@ KEPT_BUDGET: Final = _text(Device.telemetry["budget_use", "budget"])
 USED_J: Final = _amount(Device.telemetry["budget_use", "used_j"])
 RECENT_PICTURES: Final = _amount(Device.telemetry["recent_pictures"])
 RECENT_UNKNOWN: Final = _amount(Device.telemetry["recent_unknown"])
+DAY_ANSWERS: Final = _amount(Device.telemetry["day_answers"])
+DAY_CONFIDENCE: Final = _amount(Device.telemetry["day_confidence"])
 # 32 bits would overflow at 2 GB.
 SENT_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["sent_bytes"].as_string(), BigInteger)
 RECEIVED_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["received_bytes"].as_string(), BigInteger)

@@ -14,6 +14,7 @@ from sqlalchemy import Select, bindparam, delete, select
 from bitfleet.aggregator.planner.flips import Decision
 from bitfleet.aggregator.planner.pins import Pin
 from bitfleet.aggregator.planner.records import Acceptances, Objection
+from bitfleet.aggregator.planner.site_tests import Evidence
 from bitfleet.aggregator.storage.queries import as_dict, once_per_reading
 from bitfleet.aggregator.storage.store import ONLY_READS, JobSession
 from bitfleet.aggregator.storage.tables import KeyValue
@@ -214,6 +215,8 @@ OBJECTIONS: Final = _validated("objections:", TypeAdapter(dict[str, list[Objecti
 """By backbone."""
 ACCEPTED_LABELS: Final = _validated("accepted-labels:", TypeAdapter(Acceptances))
 BASELINE_VERSION: Final = Entry[int]("baseline:")
+JUDGED_ON: Final = _validated("judged-on:", TypeAdapter(dict[str, Evidence]))
+"""What the fine-tuning of each rung was last judged on."""
 BASELINE_HELD_BACK: Final = Entry[str]("held-back:", str, str)
 """What devices have held back for the accuracies since that version: days, objects, or nothing."""
 PUT_OFF_AT_LEAF: Final = Entry[int]("put-off-at-leaf:")

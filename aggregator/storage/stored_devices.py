@@ -91,9 +91,9 @@ def quarantined_names() -> Select[str]:
 
 
 @as_rows
-def evaluation_states(names: frozenset[str]) -> Select[str, str, int | None, str, str]:
-    """For each of the devices, return `id`, `precision`, `pinned_version`, and its birth's `source` and `rated`."""
-    of_birth = columns.SOURCE.label("source"), columns.RATED.label("rated")
+def evaluation_states(names: frozenset[str]) -> Select[str, str, int | None, str, str, str]:
+    """Return each device's `id`, `precision` and `pinned_version`, and its `source`, `test_source` and `rated`."""
+    of_birth = columns.SOURCE.label("source"), columns.TEST_SOURCE.label("test_source"), columns.RATED.label("rated")
     return select(Device.id, Device.precision, Device.pinned_version, *of_birth).where(Device.id.in_(names))
 
 

@@ -6,14 +6,13 @@ from dataclasses import asdict, replace
 from itertools import starmap
 from typing import Any
 
-import msgpack
-
 from bitfleet.common.installation import installed_version
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.datasets.stored_folds import ASSUMED_FOLDS_FILE
 from bitfleet.edge.agent.assembly import AgentParts
 from bitfleet.edge.agent.classes import announced
 from bitfleet.edge.agent.context import Device
+from bitfleet.edge.agent.file_tester import current_result
 from bitfleet.edge.agent.mask_sums import OpenedRounds
 from bitfleet.edge.agent.memory_plan import agent_memory_bytes
 from bitfleet.edge.camera import status
@@ -34,8 +33,8 @@ from bitfleet.protocol.plugins import codec_stages
 from bitfleet.protocol.privacy import masked_payloads, votes
 from bitfleet.protocol.privacy.sealing import introduce
 from bitfleet.protocol.wire.installations import Installed
-from bitfleet.protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
-from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, to_map
+from bitfleet.protocol.wire.messages import MAX_ANSWERS, REASON, Birth, Fault
+from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, pack, unpack
 from bitfleet.protocol.wire.tasks import (
     BACKGROUND,
     ENDS_EARLY,
@@ -45,6 +44,7 @@ from bitfleet.protocol.wire.tasks import (
     SHARED,
     VALIDATION_ACCURACY,
 )
+from bitfleet.protocol.wire.testing import Answers, CommonTest, FileTest
 
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""
@@ -90,6 +90,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) 
         sends_log=True,
         source=bytes.fromhex(record.source),
         levels=record.levels or "",
+        test_source=record.test_source,
         faults=tuple(Fault(part, reason[: REASON.limit]) for part, reason in faults.items() if reason),
         camera=parts.pictures.camera_page,
         most_per_day=status.read_pace(config.state_dir),
@@ -125,17 +126,20 @@ def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) 
     if record.backends and parts.backends.has_options:
         whole = replace(birth, backends=record.backends, backend=str(choice))
         birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
+    if config.helpers:  # with secure aggregation, class sizes must never be sent unmasked
+        return birth
+    birth = _with_file_test(birth, current_result(record, runtime), packet_bytes)
     judgement = record.judgement
     if judgement is None or judgement.answers is None or judgement.model != runtime.digest.hex():
-        return birth
-    if config.helpers:  # with secure aggregation, class sizes must never be sent unmasked
         return birth
     whole = replace(birth, stages=record.stages, held_back=record.held_back)
     birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
     if not judgement.answers:
         return birth
-    if record.scored_source == record.source:
+    if (record.scored_source, record.scored_tests) == (record.source, record.test_source):
         whole = replace(birth, score=bytes.fromhex(record.score), validation_accuracy=record.validation_accuracy)
+        if record.common_test:
+            whole = replace(whole, common_test=(unpack(CommonTest, bytes.fromhex(record.common_test)),))
         birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
     answers = fitting(tuple(starmap(Answers, judgement.answers)), _room_bytes(birth, packet_bytes))
     return replace(
@@ -145,6 +149,14 @@ def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) 
         held_back=record.held_back,
         groups=record.groups,
     )
+
+
+def _with_file_test(birth: Birth, result: FileTest | None, packet_bytes: int) -> Birth:
+    """The confusion matrix is sent whole or not at all."""
+    if result is None:
+        return birth
+    longest_first = (replace(birth, file_test=(each,)) for each in (result, replace(result, answers=())))
+    return next((each for each in longest_first if _room_bytes(each, packet_bytes) >= 0), birth)
 
 
 def _with_installations(birth: Birth, installations: tuple[Installed, ...], packet_bytes: int) -> Birth:
@@ -170,7 +182,7 @@ def _own_classifier(parts: AgentParts) -> tuple[str, ...]:
 
 
 def _room_bytes(birth: Birth, packet_bytes: int) -> int:
-    return min(packet_bytes, MAX_MAP_BYTES) - _ENVELOPE_BYTES - len(msgpack.packb(to_map(birth)))
+    return min(packet_bytes, MAX_MAP_BYTES) - _ENVELOPE_BYTES - len(pack(birth))
 
 
 def abilities() -> dict[str, Any]:

@@ -72,6 +72,7 @@ class Evaluator:
         self._looked_for = ""
         self._is_looking = False
         self._has_new_pictures = False
+        self._test_source = ""
         self.running = False
         self.progress = 0.0
 
@@ -96,6 +97,11 @@ class Evaluator:
             return judgement if self.is_pending else None
         is_provisional = judgement and judgement.answers is None and self._own and self._own.is_provisional
         return judgement if self.is_pending or self._has_new_pictures or is_provisional else None
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the installed model has its final classifier for now."""
+        return self._installed is not None and self._wanted is None and not self.running
 
     @property
     def _own(self) -> PersonalClassifier | None:
@@ -232,6 +238,7 @@ class Evaluator:
         self.running = True
         assert wanted is not None
         self.progress = 0.0
+        self._test_source = self._context.journal.record.test_source
         evaluate = partial(self._evaluate, wanted, lacks_energy=lacks_energy)
         self._context.worker.run(evaluate, lambda future: self._on_evaluated(wanted, future))
 
@@ -253,6 +260,7 @@ class Evaluator:
         record = self._device.journal.record
         request = self._request(file, slot.architecture, self._file, record.fleet_pictures)
         request = replace(request, lacks_energy=lacks_energy, labels_held_back=record.labels_held_back)
+        request = replace(request, test_source=self._test_source)
         if slot.is_pinned:
             return self._learn(request, TIMEOUT_S, adapts=self._own is not None)[0]
         result, own = self._learn(request, TIMEOUT_S)
@@ -310,12 +318,15 @@ class Evaluator:
             if not report.samples:  # the evaluation waits for labels
                 self._context.announce()
                 return
-            stages = stages_in(future.result().tensors)
+            tensors = future.result().tensors
+            stages = stages_in(tensors)
             self._context.journal.note(held_back=report.held_back, groups=report.groups, stages=stages)
             self._context.journal.note(
-                score=future.result().tensors["score"].tobytes().hex(),
+                score=tensors["score"].tobytes().hex(),
                 validation_accuracy=report.held_out_accuracy,
                 scored_source=report.source,
+                common_test=tensors["common_test"].tobytes().hex() if "common_test" in tensors else "",
+                scored_tests=self._test_source,
             )
             right = sum(count for label, answer, count in answers if label == answer)
             total = plural(sum(count for _, _, count in answers), "validation picture")

@@ -26,6 +26,7 @@ from bitfleet.edge.agent.birth import describe
 from bitfleet.edge.agent.classes import awaited, learn, open_question
 from bitfleet.edge.agent.context import AgentContext, Finished
 from bitfleet.edge.agent.evaluation import Evaluator
+from bitfleet.edge.agent.file_tester import FileTester
 from bitfleet.edge.agent.folder_watch import FolderWatch
 from bitfleet.edge.agent.gates import first_closed
 from bitfleet.edge.agent.local_update import Trained
@@ -162,6 +163,7 @@ class Agent:
             self._model_update,
             self._tasks,
             self._evaluator,
+            FileTester(self._context, work, models),
             self._training,
         )
         self._power = health.power
@@ -271,7 +273,7 @@ class Agent:
         if self._stay is not None or not saves_energy:
             return False
         is_idle = self._context.lifecycle is Lifecycle.IDLE and not (
-            self._training.is_working or self._evaluator.running
+            self._training.is_working or self._scheduler.is_evaluating
         )
         return is_idle and time.monotonic() - self._heard_s > RESTING_TICK_S
 

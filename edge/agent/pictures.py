@@ -18,8 +18,7 @@ from bitfleet.common.spelling import spell
 from bitfleet.common.threads import call_in_thread
 from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import pictures_of, split_column
-from bitfleet.datasets.dataset import AbsentPictures, EmptyTable, NoLabels
-from bitfleet.datasets.load import open_source
+from bitfleet.datasets.dataset import AbsentPictures, EmptyTable, NoLabels, OnlyTestPictures
 from bitfleet.datasets.source_layout import unlabelled_files
 from bitfleet.edge.camera import status
 from bitfleet.edge.measure.pictures import time_reading
@@ -75,6 +74,7 @@ class Scan:
         is_update: whether only the pictures that had changed were looked at.
         vanished: the classes that the device had, and whose pictures are still there.
         levels: the pictures' scale of brightness, as in `Birth`; None if there are no pictures.
+        test_source: as in `Birth`.
     """
 
     state: bytes = b""
@@ -89,6 +89,7 @@ class Scan:
     is_update: bool = False
     vanished: tuple[str, ...] = ()
     levels: str | None = None
+    test_source: str = ""
 
 
 def withdraw(journal: Journal) -> None:
@@ -196,12 +197,14 @@ class OwnPictures:
         folder = _identity(config.data)
         from bitfleet.datasets.source import ScannedFiles, StoredFiles  # noqa: PLC0415
         from bitfleet.datasets.source_levels import files_of  # noqa: PLC0415
+        from bitfleet.datasets.test_split import open_training, state_of_tests  # noqa: PLC0415
         from bitfleet.edge.agent.listing import Listing, known_classes, vanished_classes  # noqa: PLC0415 (Pillow)
 
         listing = None
         try:
             self._check_shares(config.data)
-            source = open_source(config.data, known=known_classes(record))
+            source = open_training(config.data, known_classes(record))
+            test_source = state_of_tests(config.data, source)
             if isinstance(source.pictures, StoredFiles):
                 source = replace(source, pictures=ScannedFiles(source.pictures.paths, self._passed_N))
             state = source.state(classes)
@@ -220,7 +223,7 @@ class OwnPictures:
                     if source.follows_folders and source.source == config.data:
                         failed = source.pictures.failed
                         listing = Listing(source, {source.pictures.name_of(at): failed[at] for at in failed})
-            found = replace(found, vanished=vanished_classes(source, record))
+            found = replace(found, vanished=vanished_classes(source, record), test_source=test_source)
             if self.input_shape and isinstance(source.pictures, StoredFiles):
                 self._time_reading(source.pictures.paths, state, self.input_shape)
         except (DataError, OSError) as error:
@@ -260,11 +263,15 @@ class OwnPictures:
                 raise _NotMounted(f"{folder}: {NOT_MOUNTED} If its pictures are gone for good, remove it")
 
     def _failed(self, folder: Path, state: bytes, error: Exception) -> Scan:
+        from bitfleet.datasets.test_split import state_of_tests  # noqa: PLC0415
+
         is_another = self._journal.record.folder not in {"", _identity(folder)}
         if self._has_no_labels(folder, error, was_listed=bool(state)):
             state = NO_PICTURES
         elif isinstance(error, NoLabels) and is_another and not any(pictures_of(folder)):
             return Scan(fault=f"{folder}: {NOT_MOUNTED}")
+        if isinstance(error, NoLabels | OnlyTestPictures) and (test_source := state_of_tests(folder, None)):
+            return Scan(state, test_source=test_source)  # a site without labels can still be tested
         if isinstance(error, NoLabels) and self._config.personal and unlabelled_files(folder):
             return Scan(state)  # a new site, which adapts to these pictures until it has labels
         return Scan(state, fault="" if awaits_labels(self._config, self.camera, error) else str(error))
@@ -349,6 +356,7 @@ class OwnPictures:
         is_new = (found.samples, found.class_names, source) != (record.samples, record.own_classes, record.source)
         levels = record.levels if found.levels is None else found.levels  # a share that is away changes nothing
         is_new = is_new or (levels or "") != (record.levels or "")
+        is_new = is_new or found.test_source != record.test_source
         place = found if found.folder else record
         if is_new or (place.folder, place.shares, levels) != (record.folder, record.shares, record.levels):
             self._journal.change(
@@ -356,6 +364,7 @@ class OwnPictures:
                 own_classes=found.class_names,
                 source=source,
                 levels=levels,
+                test_source=found.test_source,
                 folder=place.folder,
                 shares=place.shares,
             )

@@ -95,6 +95,7 @@ class Ready:
     model: bool = False
     task: bool = False
     evaluation: bool = False
+    test: bool = False
     timing: bool = False
 
 
@@ -324,12 +325,13 @@ class Next(Enum):
     MODEL = auto()
     TASK = auto()
     EVALUATION = auto()
+    TEST = auto()
     TIMING = auto()
 
     @property
     def is_urgent(self) -> bool:
         """Whether it interrupts an evaluation."""
-        return self not in {Next.EVALUATION, Next.TIMING}
+        return self not in {Next.EVALUATION, Next.TEST, Next.TIMING}
 
 
 def next_work(ready: Ready, energy: Energy, *, is_training: bool) -> Next | None:
@@ -340,6 +342,7 @@ def next_work(ready: Ready, energy: Energy, *, is_training: bool) -> Next | None
         Next.MODEL: ready.model,
         Next.TASK: ready.task,
         Next.EVALUATION: ready.evaluation,
+        Next.TEST: ready.test and can_pay(Payment.LEARNING, energy),
         Next.TIMING: ready.timing and has_surplus(energy.credit),
     }
     return next((work for work, can_start in most_urgent_first.items() if can_start), None)

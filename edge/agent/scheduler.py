@@ -8,6 +8,7 @@ from bitfleet.edge.agent.agent_update import AgentUpdate
 from bitfleet.edge.agent.background_training import BackgroundTraining
 from bitfleet.edge.agent.context import AgentContext, Health
 from bitfleet.edge.agent.evaluation import Evaluator
+from bitfleet.edge.agent.file_tester import FileTester
 from bitfleet.edge.agent.mask_sums import MaskSums
 from bitfleet.edge.agent.model_update import ModelUpdate
 from bitfleet.edge.agent.policy import Claim, Foreground, Next, Payment, Ready, can_pay
@@ -33,6 +34,7 @@ class Scheduler:
     model_update: ModelUpdate
     tasks: TrainingTasks
     evaluator: Evaluator
+    tester: FileTester
     training: BackgroundTraining
     _task_use: Use = Use.LEARNING
     _is_setup_task: bool = False
@@ -43,10 +45,14 @@ class Scheduler:
         return Foreground(
             is_gated=lifecycle in GATED or self.health.power.battery.is_low,
             is_timing=self.model_update.is_measuring,
-            is_computing=lifecycle is Lifecycle.TRAINING or self.evaluator.running,
+            is_computing=lifecycle is Lifecycle.TRAINING or self.is_evaluating,
             is_updating=lifecycle is Lifecycle.UPDATING or self.agent_update.ready or self.agent_update.armed,
             task=self.tasks.accepted.current,
         )
+
+    @property
+    def is_evaluating(self) -> bool:
+        return self.evaluator.running or self.tester.running
 
     def take_step(self) -> None:
         """Start the next work in the foreground. The worker must be free."""
@@ -64,12 +70,15 @@ class Scheduler:
         """Interrupt the work in the foreground if other work is more urgent, or its energy is gone."""
         is_untried = self.model_update.ready and self.model_update.payment is Payment.SETUP
         self.tasks.steer(has_new_rung=is_untried and bool(self.context.journal.record.costs))
-        if self.evaluator.running:
-            other = self._next()
-            energy = self.health.budgeting.energy
-            lacks_energy = policy.stops_features(self.model_update.payment, energy, self.evaluator.progress)
-            if lacks_energy or (other is not None and other.is_urgent):
-                self.evaluator.interrupt()
+        if self.evaluator.running and self._must_stop(self.model_update.payment, self.evaluator.progress):
+            self.evaluator.interrupt()
+        if self.tester.running and self._must_stop(Payment.LEARNING, self.tester.progress):
+            self.tester.interrupt()
+
+    def _must_stop(self, paid_from: Payment, progress: float) -> bool:
+        other = self._next()
+        lacks_energy = policy.stops_features(paid_from, self.health.budgeting.energy, progress)
+        return lacks_energy or (other is not None and other.is_urgent)
 
     def advance_training(self, *, is_resumed: bool) -> None:
         foreground = self.foreground
@@ -122,6 +131,7 @@ class Scheduler:
             model=self.model_update.ready,
             task=self.tasks.ready(may_train=not self.training.is_running),
             evaluation=self.evaluator.ready and can_pay(self.model_update.payment, energy),
+            test=self.evaluator.is_done and self.tester.is_due,
             timing=self.model_update.is_comparison_due and not self.health.power.is_once,  # or each wake would
         )
         return policy.next_work(ready, energy, is_training=self.training.is_running)
@@ -141,5 +151,7 @@ class Scheduler:
                 self.tasks.start()
             case Next.EVALUATION:
                 self.evaluator.start(lacks_energy=self.health.budgeting.energy.is_lacking)
+            case Next.TEST:
+                self.tester.start()
             case Next.TIMING:
                 self.model_update.compare()

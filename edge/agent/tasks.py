@@ -188,6 +188,8 @@ def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
         turning=Turning(tuple(offer.turns), offer.most_turned, offer.probes, offer.plain_source.hex()),
         folds=offer.folds,
         stored_sums=offer.stored_sums[0] if offer.stored_sums and not offer.helpers else None,
+        test_source=offer.test_source,
+        wants_report=offer.wants_report and held_out is not None,
     )
 
 

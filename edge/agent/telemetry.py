@@ -163,12 +163,15 @@ class Reporter:
     def _with_account(self, telemetry: Telemetry) -> Telemetry:
         """Add the figures that change all the time, and are no reason to report early."""
         answers = self._account.account.recent_answers(self._runtime.digest.hex())
+        confidence = self._account.account.confidence()
         return replace(
             telemetry,
             account=self._account.totals(),
             budget_use=self.credit.use if self.credit else NO_BUDGET,
             recent_pictures=round(answers.pictures),
             recent_unknown=round(answers.unknown),
+            answered=confidence.answers,
+            confidence=confidence.total,
         )
 
     def _telemetry(self) -> Telemetry:

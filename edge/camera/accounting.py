@@ -150,9 +150,10 @@ class Accountant:
 
     def _count_answers(self) -> None:
         model = self._camera.learner.model
-        pictures, unknown = self._camera.learner.take_answer_counts()
+        pictures, unknown, confidence = self._camera.learner.take_answer_counts()
         if pictures and model is not None:
-            self._account.note_answers(model.path.stem, f"{model.precision}@{model.input_shape[-1]}", pictures, unknown)
+            rung = f"{model.precision}@{model.input_shape[-1]}"
+            self._account.note_answers(model.path.stem, rung, pictures, unknown, confidence)
 
     def _new_children_cpu_s(self) -> float:
         """During the setup, a child prepares the network."""

@@ -149,6 +149,7 @@ class Learner:
         self._knowledge: dict[str, Knowledge] = {}
         self._answers: dict[str, deque[int]] = {}
         self._uncounted = Counter[bool]()
+        self._confidence = 0.0
         self._paths: list[Path] = []
         self._lessons: dict[str, _Lesson] = {}
         self._learned: dict[str, _Lesson] = {}
@@ -170,15 +171,17 @@ class Learner:
     def of(self, question: str = "") -> Knowledge:
         return self._knowledge.get(simplified(question), _NOTHING)
 
-    def note_answer(self, question: str, answer: int) -> None:
+    def note_answer(self, question: str, answer: int, confidence: float = 0.0) -> None:
         self._answers.setdefault(simplified(question), deque(maxlen=RECENT_ANSWERS)).append(answer)
         self._uncounted[answer == UNKNOWN_ANSWER] += 1
+        self._confidence += confidence
 
-    def take_answer_counts(self) -> tuple[int, int]:
-        """Return the number of answers since the last call, and how many of them were `unknown`."""
-        counts = self._uncounted
-        self._uncounted = Counter[bool]()
-        return counts.total(), counts[True]
+    def take_answer_counts(self) -> tuple[int, int, float]:
+        """Return the number of answers since the last call, how many were `unknown`, and their summed confidence."""
+        counts = self._uncounted.total(), self._uncounted[True], self._confidence
+        self._uncounted.clear()
+        self._confidence = 0.0
+        return counts
 
     def recent_answers(self, question: str) -> list[int]:
         return list(self._answers.get(simplified(question), ()))

@@ -256,7 +256,7 @@ class Watched:
             self._is_unsure = False
             return
         (answer,), (best,), (of_classes_K,) = known.predict(outputs, model)
-        self._learner.note_answer(self.region.question, int(answer))
+        self._learner.note_answer(self.region.question, int(answer), float(of_classes_K.max()))
         self._is_unsure = bool(answer != best)
         is_unknown = answer == UNKNOWN_ANSWER
         probabilities_K = np.append(of_classes_K * (not is_unknown), is_unknown)

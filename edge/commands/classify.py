@@ -191,7 +191,8 @@ def _counting(state_dir: Path, *, installed: bool) -> Iterator[_Count]:
         if installed and answers:
             slot = answers[0].slot
             unknown = sum(answer.is_unknown for answer in answers)
-            process.account.note_answers(slot.digest, slot.precision, len(answers), unknown)
+            confidence = sum(answer.guesses[0].confidence for answer in answers)
+            process.account.note_answers(slot.digest, slot.precision, len(answers), unknown, confidence)
         process.timesheet.add(Use.ANSWERS, 0.0, pictures=len(answers))
         process.tick()
 

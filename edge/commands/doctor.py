@@ -23,7 +23,6 @@ from bitfleet.common.terminal import progress_bar
 from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.datasets.dataset import NoLabels
-from bitfleet.datasets.load import open_source
 from bitfleet.edge.agent.agent_update import agent_info
 from bitfleet.edge.agent.backends import fault_of
 from bitfleet.edge.agent.classes import awaited, open_question
@@ -224,13 +223,14 @@ def check_data(config: Config) -> Finding:
     if config.data is None:
         return _without_data(config)
     from bitfleet.datasets.source import in_fleet  # noqa: PLC0415
+    from bitfleet.datasets.test_split import open_training, state_of_tests  # noqa: PLC0415
     from bitfleet.edge.agent.listing import known_classes, vanished_classes  # noqa: PLC0415 (these import Pillow)
 
     record = read_record(config.state_dir / JOURNAL_FILE)
     fleet = record.classes or config.classes or ()
     shape = networks.parse(record.architecture).input_shape if record.architecture else None
     try:
-        found = open_source(config.data, known=known_classes(record) or fleet)
+        found = open_training(config.data, known_classes(record) or fleet)
         present = replace(record, own_classes=tuple(found.class_names))
         waits_for = awaited(present, config.classes)
         if waits_for and not match(tuple(found.class_names), fleet).index:
@@ -239,6 +239,8 @@ def check_data(config: Config) -> Finding:
             labelled = in_fleet(found, config.classes, fleet)
             pictures = labelled.counted(fleet or None, progress=progress, input_shape=shape)
     except DataError as error:
+        if isinstance(error, NoLabels) and state_of_tests(config.data, None):
+            return warning("only test pictures: this device teaches nothing", "add class folders beside 'test'")
         had_camera = isinstance(error, NoLabels) and (config.data / NEW_PICTURES).is_dir()
         if had_camera or awaits_labels(config, status.read(config.state_dir), error):
             return warning("no picture of the camera has a label yet", f"label some on its page: {spell('agent open')}")

@@ -55,13 +55,17 @@ class InstallationLog:
     def add(self, file: RunningFile, cause: Cause) -> None:
         """Note that the device runs this file from now on, unless it did already."""
         last = self._entries[-1] if self._entries else None
-        if file == (last.file if last else RunningFile()):
+        if file == self.newest:
             return
         now = time.time()
         number = last.number + 1 if last else int(now) + 1  # a new log must not continue a lost one by chance
         self._entries = (*self._entries, _Entry(number, now, cause, file))[-MAX_INSTALLATIONS:]
         with suppress(OSError):  # on a full disk, it is reported from memory
             write_atomic(self._path, json.dumps([asdict(entry) for entry in self._entries]).encode())
+
+    @property
+    def newest(self) -> RunningFile:
+        return self._entries[-1].file if self._entries else RunningFile()
 
     def since(self, number: int) -> tuple[Installed, ...]:
         """Return the entries after this number, oldest first, and at least the newest."""

@@ -128,7 +128,7 @@ class Evaluation:
     Attributes:
         model: the SHA-256 of the model file in hex.
         held_out: the SHA-256 of the held-out classifiers, whose size is `held_out_bytes`.
-        answers: the confusion counts (`protocol.wire.messages.Answers`); None until evaluated, empty if that failed.
+        answers: the confusion counts (`protocol.wire.testing.Answers`); None until evaluated, empty if that failed.
         personal: the value of the `personal` setting during the evaluation.
     """
 
@@ -177,6 +177,9 @@ class Record:
         labels_held_back: that of the installed model's offer.
         training_budget, sent_j_per_mb, received_j_per_mb: those of the last `ModelOffer`.
         labelled_in: the first version that can have the device's newest labels.
+        test_source: as in `Birth`.
+        common_test: belongs to `score`, packed and in hex. It is of the test pictures `scored_tests`.
+        file_test: likewise, for the file and pictures that `tested_for` identifies.
     """
 
     lifecycle: Lifecycle = Lifecycle.UNPROVISIONED
@@ -227,6 +230,11 @@ class Record:
     read_source: str = ""
     booked_price: BookedPrice = field(default_factory=BookedPrice)
     levels: str | None = None
+    test_source: str = ""
+    common_test: str = ""
+    scored_tests: str = ""
+    file_test: str = ""
+    tested_for: str = ""
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""

@@ -8,8 +8,8 @@ until it is synced too; then they swap. So a save wears one page of the card, an
 
 The account keeps its own time, because the wall clock of a board may jump by years (`_passed`).
 
-It also holds the credit of the device's budget, so that all processes spend from the same one, and the recent
-answers of its model. Earlier releases ignore those, and drop them when they save.
+It also holds the credit of the device's budget, so that all processes spend from the same one, and counts of its
+model's answers. Earlier releases ignore those, and drop them when they save.
 """
 
 import json
@@ -64,6 +64,17 @@ class RecentAnswers:
         kept = 0.5 ** ((now_s - past.at_s) / HALF_LIFE_S)
         kept = max(kept, LEAST_KEPT / max(LEAST_KEPT, past.pictures))
         return type(self)(past.model, kept * past.pictures + pictures, kept * past.unknown + unknown, now_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Confidence:
+    """A number of answers, and the sum of their confidences."""
+
+    answers: int = 0
+    total: float = 0.0
+
+    def __add__(self, more: "Confidence") -> "Confidence":
+        return Confidence(self.answers + more.answers, self.total + more.total)
 
 
 SAVE_EVERY_S: Final = 600.0
@@ -122,6 +133,7 @@ class _Book:
         page: the page that the next save overwrites.
         credit: None on mains power.
         stated_idle_w: the idle power that the owner has stated, or 0.
+        confidence: the running totals of the installed models' answers.
     """
 
     at: Moment
@@ -134,6 +146,7 @@ class _Book:
     credit: Credit | None = None
     stated_idle_w: float = 0.0
     answers: RecentAnswers = field(default_factory=RecentAnswers)
+    confidence: Confidence = field(default_factory=Confidence)
 
     def plus(self, spent: Spending, now: Moment, idle_w: float, *, is_metered: bool) -> Self:
         """Return the book at `now`, with `spent` and the idle power since the last save."""
@@ -174,6 +187,7 @@ class _Book:
             "credit": self.credit and _encode_credit(self.credit),
             "stated_idle_w": self.stated_idle_w,
             "answers": _encode_answers(self.answers),
+            "confidence": [self.confidence.answers, round(self.confidence.total, 3)],
         }
         text = json.dumps(plain, separators=(",", ":")).encode()
         return (b"%08x %s" % (zlib.crc32(text), text)).ljust(PAGE_BYTES - 1) + b"\n"
@@ -202,6 +216,7 @@ class _Book:
             credit=_decode_credit(plain["credit"]) if plain.get("credit") else None,
             stated_idle_w=plain.get("stated_idle_w", 0.0),
             answers=RecentAnswers(*plain.get("answers", ())),
+            confidence=Confidence(*plain.get("confidence", ())),
         )
 
 
@@ -274,6 +289,7 @@ class Account:
         self._rung = ""
         self._answered = 0
         self._unknown = 0
+        self._confidence = Confidence()
         self._pid = os.getpid()
 
     def __enter__(self) -> Self:
@@ -293,13 +309,18 @@ class Account:
             if self._is_due():
                 self.save()
 
-    def note_answers(self, model: str, rung: str, pictures: int, unknown: int) -> None:
-        """Count answers of the installed model, whose SHA-256 is `model`. Their energy and pictures go to `add`."""
+    def note_answers(self, model: str, rung: str, pictures: int, unknown: int, confidence: float = 0.0) -> None:
+        """Count answers of the installed model, whose SHA-256 is `model`. Their energy and pictures go to `add`.
+
+        `confidence` is the sum over their most probable classes, even where the answer is `unknown`.
+        """
         with self._lock:
+            self._forget_parent()
             if model != self._model:
                 self._change_model(model, rung)
             self._answered += pictures
             self._unknown += unknown
+            self._confidence += Confidence(pictures, confidence)
 
     def _change_model(self, model: str, rung: str) -> None:
         self._answered = 0
@@ -313,6 +334,9 @@ class Account:
     def recent_answers(self, model: str) -> RecentAnswers:
         book = self._read()
         return book.answers.of(model, book.totals.seconds)
+
+    def confidence(self) -> Confidence:
+        return self._read().confidence
 
     def charge_radio(self, use: Use, energy_mj: float) -> None:
         """Charge only the credit. The aggregator adds the radio to the account's totals itself."""
@@ -390,6 +414,7 @@ class Account:
         self._uncharged = NOTHING
         self._answered = 0
         self._unknown = 0
+        self._confidence = Confidence()
 
     def _read(self) -> _Book:
         with self._lock:
@@ -404,6 +429,7 @@ class Account:
             before = replace(before, stated_idle_w=self._stated_idle_w)
         idle_w = before.stated_idle_w or self._idle_w
         book = before.plus(self._unsaved, self._clock(), idle_w, is_metered=self._is_metered)
+        book = replace(book, confidence=book.confidence + self._confidence)
         if self._answered:
             answers = book.answers.plus(self._model, self._answered, self._unknown, book.totals.seconds)
             book = replace(book, answers=answers)

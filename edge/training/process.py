@@ -32,7 +32,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Self
 
-import msgpack
 import psutil
 
 from bitfleet.common.installation import child_python_path
@@ -56,7 +55,7 @@ from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
 from bitfleet.protocol.model.precision import OF_AGENTS
 from bitfleet.protocol.wire.messages import StoredSums
-from bitfleet.protocol.wire.schema import to_map
+from bitfleet.protocol.wire.schema import pack
 from bitfleet.protocol.wire.spending import Use
 
 TRAINABLE: Final = OF_AGENTS
@@ -154,6 +153,9 @@ class FeaturesRequest:
     then written to `personal`. `fleet_pictures` is how many pictures those classifiers were solved from,
     or 0 if that is unknown. Features are cached in the result's folder. `lacks_energy` is as in `Birth`,
     `folds` and `stored_sums` as in `Offer`, and `labels_held_back` as in `ModelOffer`.
+
+    An evaluation includes the test pictures if `test_source` identifies them, and `wants_report` is as in `Offer`.
+    With `tests_file`, nothing is done but to test the model, with the classifier that is read from `personal`.
     """
 
     model: Path
@@ -171,6 +173,9 @@ class FeaturesRequest:
     folds: int = 0
     stored_sums: StoredSums | None = None
     labels_held_back: bool = False
+    test_source: str = ""
+    wants_report: bool = False
+    tests_file: bool = False
 
     @property
     def module(self) -> str:
@@ -185,10 +190,9 @@ class FeaturesRequest:
             "fleet_pictures": self.fleet_pictures,
             "teaching": self.teaching and asdict(self.teaching),
         }
-        others["folds"] = self.folds
-        others["stored_sums"] = self.stored_sums and msgpack.packb(to_map(self.stored_sums)).hex()
-        others["labels_held_back"] = self.labels_held_back
-        others["lacks_energy"] = self.lacks_energy
+        plain = "folds", "labels_held_back", "lacks_energy", "test_source", "wants_report", "tests_file"
+        others |= {name: getattr(self, name) for name in plain}
+        others["stored_sums"] = self.stored_sums and pack(self.stored_sums).hex()
         others["turning"] = self.turning and asdict(self.turning)
         return json.dumps({"backbone": self.backbone.hex(), **others, **names, **paths})
 

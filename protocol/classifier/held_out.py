@@ -23,6 +23,8 @@ from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.wire.messages import MAX_CLASSES, HeldBack
 from bitfleet.protocol.wire.reader import Reader, finite
+from bitfleet.protocol.wire.schema import unpack
+from bitfleet.protocol.wire.testing import ScoreReport
 
 MAGIC: Final = b"BFHO"
 VERSION: Final = 1
@@ -236,3 +238,12 @@ def decode_with_score(data: bytes) -> tuple[Score, Grouping | None]:
     ):
         raise Malformed(f"impossible grouping of {score.pictures} pictures")
     return score, Grouping(_GROUPING_KINDS[kind], groups, bits)
+
+
+def decode_report(data: bytes) -> ScoreReport:
+    """Read the answer to any offer of scoring. Raises RemoteProtocolError for any other bytes."""
+    report = ScoreReport(data) if data.startswith(SCORE_MAGIC) else unpack(ScoreReport, data)
+    decode_with_score(report.score)
+    if any(test.right > test.pictures or len(test.labels) > test.pictures for test in report.test):
+        raise Malformed(f"impossible result on test pictures: {report.test[0].right} of {report.test[0].pictures}")
+    return report

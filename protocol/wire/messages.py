@@ -13,6 +13,7 @@ from bitfleet.protocol.errors import Refusal
 from bitfleet.protocol.wire.installations import MAX_INSTALLATIONS, Installed
 from bitfleet.protocol.wire.schema import Blob, Choice, Flag, Int, Real, Record, Sequence, Text, key
 from bitfleet.protocol.wire.spending import NO_BUDGET, NOTHING, BudgetUse, Spending
+from bitfleet.protocol.wire.testing import SOURCE, Answers, CommonTest, FileTest
 
 BUDGET = Text(64)
 """The text of a `protocol.costs.budget.Budget`."""
@@ -175,15 +176,6 @@ class Fault:
     reason: str = key(2, REASON)
 
 
-@dataclass(frozen=True, slots=True)
-class Answers:
-    """One entry of a confusion matrix: the number of pictures of class `label` that were classified as `answer`."""
-
-    label: int = key(1, Int(0, MAX_CLASSES - 1))
-    answer: int = key(2, Int(0, MAX_CLASSES - 1))
-    pictures: int = key(3, COUNT)
-
-
 class Stage(StrEnum):
     """What a classifier has learned from."""
 
@@ -253,6 +245,8 @@ class Birth:
         levels: the scale of brightness of its pictures, such as `0..4096`; empty if none has more than eight bits.
         installations: the last changes of its model file, oldest first.
         is_pinned: whether it keeps its model and its own classifier unchanged, as a `ModelOffer` has told it to.
+        test_source: identifies its test pictures. `file_test` is their result with the file that it runs.
+        common_test: belongs to `score`.
     """
 
     session: int = key(1, COUNT)
@@ -311,6 +305,9 @@ class Birth:
     levels: str = key(54, Text(32), default="")
     installations: tuple[Installed, ...] = key(55, Sequence(Record(Installed), MAX_INSTALLATIONS), default=())
     is_pinned: bool = key(56, Flag(), default=False)
+    test_source: str = key(57, SOURCE, default="")
+    file_test: tuple[FileTest, ...] = key(58, Sequence(Record(FileTest), 1), default=())
+    common_test: tuple[CommonTest, ...] = key(59, Sequence(Record(CommonTest), 1), default=())
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,6 +318,7 @@ class Telemetry:
     because the aggregator stores it. `unlabelled` counts the pictures from its camera that wait for a label.
     `account` has the running totals of its energy account. The charge is known only if it `has_battery`.
     Of the `recent_pictures` that its model has classified for users, it called `recent_unknown` unknown.
+    `answered` is the running total of such pictures, and `confidence` that of their confidences.
     """
 
     lifecycle: str = key(1, Text(24))
@@ -341,6 +339,8 @@ class Telemetry:
     budget_use: BudgetUse = key(16, Record(BudgetUse), default=NO_BUDGET)
     recent_pictures: int = key(17, COUNT, default=0)
     recent_unknown: int = key(18, COUNT, default=0)
+    answered: int = key(19, COUNT, default=0)
+    confidence: float = key(20, Real(0, 1 << 40), default=0.0)
 
 
 NEEDS_OPERATOR: Final = "waits for you: "
@@ -457,6 +457,7 @@ class Offer:
         plain_source: if given, sums with flipped copies are followed by those without, unless they have this `source`.
         folds: if set, a score is of the pictures in this many folds, and is followed by their grouping.
         stored_sums: if there is a record, feature sums may be sent as patches.
+        wants_report: whether a score is sent as a `ScoreReport`, with the result on the test pictures `test_source`.
     """
 
     task: str = key(1, TASK)
@@ -504,6 +505,8 @@ class Offer:
     plain_source: bytes = key(43, DIGEST, default=b"")
     folds: int = key(44, Int(0, 8), default=0)
     stored_sums: tuple[StoredSums, ...] = key(45, Sequence(Record(StoredSums), 1), default=())
+    wants_report: bool = key(46, Flag(), default=False)
+    test_source: str = key(47, SOURCE, default="")
 
     @property
     def newest(self) -> Step:

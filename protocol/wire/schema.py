@@ -209,3 +209,14 @@ def unpack_map(data: bytes, most_bytes: int = MAX_MAP_BYTES) -> dict[Any, Any]:
     if not isinstance(value, dict):
         raise Malformed(f"expected a msgpack map, got {type(value).__name__}")
     return value
+
+
+def pack(message: Any) -> bytes:
+    """Encode a record without an envelope. Raises like `to_map`."""
+    packed: bytes = msgpack.packb(to_map(message))
+    return packed
+
+
+def unpack(cls: type[T], data: bytes) -> T:
+    """Read what `pack` wrote. Raises Malformed."""
+    return from_map(cls, unpack_map(data))

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Literal
 
 from bitfleet.aggregator.api.client import Client, find, parse, query
 from bitfleet.aggregator.api.views.changes import ChangeAnswer
-from bitfleet.aggregator.api.views.devices import DeviceView
+from bitfleet.aggregator.api.views.devices import DeviceDetail, DeviceView
 from bitfleet.aggregator.api.views.fleet import StatusView
 from bitfleet.aggregator.api.views.installations import InstallationView
 from bitfleet.aggregator.api.views.models import ModelView
 from bitfleet.aggregator.commands.console import device_path
 from bitfleet.aggregator.commands.pins import PLANNING_S
+from bitfleet.aggregator.model_states import DeviceTest
 from bitfleet.aggregator.storage.state_dir import likely_state_dir
 from bitfleet.errors import Error, as_error
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
@@ -38,6 +39,7 @@ class Device:
     """A member of the fleet. `rung` is empty until it is decided, and `budget` is None on mains power.
 
     `runs` is the rung of its `version`, which differs from `rung` until the device has moved there.
+    `accuracy` is that of its file on its own test pictures, and `confidence` the mean over about the last day.
     """
 
     id: str
@@ -54,6 +56,9 @@ class Device:
     pinned_version: int | None = None
     pinned_by: str = ""
     has_pinned_file: bool = False
+    accuracy: float | None = None
+    accuracy_range: tuple[float, float] | None = None
+    confidence: float | None = None
 
 
 @dataclass(frozen=True)
@@ -101,6 +106,11 @@ class Fleet:
     def devices(self) -> list[Device]:
         with as_error():
             return [_device(row) for row in self._server.read_all(DeviceView, "/devices")]
+
+    def test_result(self, device: str) -> DeviceTest | None:
+        """Return what a device's file gets on its own test pictures, by class too. None until it has been tested."""
+        with as_error():
+            return self._server.read(DeviceDetail, device_path(self._server, device)).test
 
     def installations(self, device: str | None = None, *, at: datetime | None = None) -> list[Installation]:
         """List the files that a device has run, newest first, or the one that each device runs.
@@ -227,6 +237,9 @@ def _device(row: DeviceView) -> Device:
         pinned_version=row.pin.version if row.pin else None,
         pinned_by=row.pin.by if row.pin else "",
         has_pinned_file=row.pin is not None and row.pin.has_arrived,
+        accuracy=row.test.accuracy if row.test else None,
+        accuracy_range=row.test.range if row.test else None,
+        confidence=row.confidence,
     )
 
 

@@ -64,7 +64,8 @@ class DeviceModel(Model):
         with self._counted(Use.ANSWERS):
             answer = super()._answer(item)
         if isinstance(answer, Answer):
-            self._account.note_answers(answer.slot.digest, answer.slot.precision, 1, answer.is_unknown)
+            slot = answer.slot
+            self._account.note_answers(slot.digest, slot.precision, 1, answer.is_unknown, answer.guesses[0].confidence)
         self._account.add(Use.ANSWERS, 0.0, pictures=int(isinstance(answer, Answer)))
         self._save_later()
         return answer

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +20,7 @@ from bitfleet.datasets.label_columns import split_in
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.datasets.source import LabelledPictures, Stored, StoredFiles
+from bitfleet.datasets.test_split import checksum_of
 from bitfleet.edge.inference.sources import Item
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.protocol.classifier.class_names import listed, match, positions, quoted
@@ -184,8 +184,6 @@ def _thumbnails(stored: Stored, numbers: Sequence[int], shape: Shape) -> Iterato
 LEARNED_PICTURES: Final = "learned_pictures"
 MOST_SAMPLED: Final = 500
 """Their checksums take 6 kB."""
-READ_BYTES: Final = 4096
-"""From the middle of a file. Its ends may be the same in all pictures of a camera."""
 
 
 def sample_facts(source: LabelledPictures) -> dict[str, str]:
@@ -193,7 +191,7 @@ def sample_facts(source: LabelledPictures) -> dict[str, str]:
     if not isinstance(source.pictures, StoredFiles):
         return {}
     one_in = 1 + (len(source.pictures) - 1) // MOST_SAMPLED
-    checksums = sorted(set(map(_checksum, source.pictures.paths[::one_in])) - {""})
+    checksums = sorted(set(map(checksum_of, source.pictures.paths[::one_in])) - {""})
     return {LEARNED_PICTURES: json.dumps({"one_in": one_in, "checksums": checksums})}
 
 
@@ -208,7 +206,7 @@ def count_learned(facts: Mapping[str, str], source: LabelledPictures, names: Ite
             return len(files) if is_same else 0
         stated = json.loads(facts[LEARNED_PICTURES])
         checksums = set(stated["checksums"])
-        return min(len(files), int(stated["one_in"]) * sum(_checksum(file) in checksums for file in files))
+        return min(len(files), int(stated["one_in"]) * sum(checksum_of(file) in checksums for file in files))
     return 0
 
 
@@ -216,11 +214,3 @@ def may_be_learned(facts: Mapping[str, str], splits: Splits) -> bool:
     """A fleet's file has no checksums of pictures, so only the source can mark its test pictures."""
     is_of_fleet = "fleet" in facts and LEARNED_ACCURACY not in facts and LEARNED_PICTURES not in facts
     return is_of_fleet and not splits.has_test_split
-
-
-def _checksum(path: Path) -> str:
-    with suppress(OSError), path.open("rb") as file:
-        size = path.stat().st_size
-        file.seek(max(0, size - READ_BYTES) // 2)
-        return blake2b(b"%d %s" % (size, file.read(READ_BYTES)), digest_size=5).hexdigest()
-    return ""

@@ -13,12 +13,12 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 49_250,
-    "edge": 30_500,
+    "aggregator": 49_850,
+    "edge": 30_800,
     "export": 5_900,
-    "protocol": 10_150,
-    "scripts/bitfleet": 18_400,
-    "scripts/lib": 21_100,
+    "protocol": 10_200,
+    "scripts/bitfleet": 18_450,
+    "scripts/lib": 21_250,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}

@@ -24,6 +24,8 @@ from bitfleet.aggregator.health.reading import last_updates
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.models import deployed
 from bitfleet.aggregator.models.deployed import MOST_GAINING_DEVICES
+from bitfleet.aggregator.models.device_accuracy import own_test
+from bitfleet.aggregator.models.evaluation import ClassNames
 from bitfleet.aggregator.planner import budgets, round_cost, team
 from bitfleet.aggregator.planner.budgets import used_day
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -157,6 +159,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> Device
     context = fleet.jobs[row.job]
     runs = standing[name]["model_precision"]
     model = model_on(session, context, row, runs)
+    standing[name]["test"] = own_test(row, ClassNames(session).of)
     is_use_known = standing[name]["used_j_per_day"] is not None
     return view(
         DeviceDetail,
@@ -255,6 +258,8 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
             "used_j_per_day": used_j.get(row.id),
             "day_limit_j": budgets.day_limit_j(row),
             "pin": device_pin(session, row),
+            "test": own_test(row),
+            "confidence": row.report.day_confidence if row.report.day_answers >= 1 else None,
         }
     return found
 

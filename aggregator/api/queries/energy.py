@@ -175,6 +175,14 @@ def whole_history(session: JobSession, device: str = FLEET) -> HistoryFigures:
     return HistoryFigures(**_figures(session.execute(rows).all()))
 
 
+def confidence_by_day(session: JobSession, device: str, since: float) -> list[tuple[float, float]]:
+    """Return the middle of each UTC day on which a device has answered, and its mean confidence."""
+    rows = select(DAYS.c.start, func.sum(DAYS.c.confidence) / func.sum(DAYS.c.answers))
+    rows = rows.where(DAYS.c.device == device, DAYS.c.start >= since, DAYS.c.answers > 0)
+    by_day = rows.group_by(DAYS.c.start).order_by(DAYS.c.start)
+    return [(start + DAY_S / 2, float(mean)) for start, mean in session.execute(by_day)]
+
+
 def step_start(step: Step, second: float, zone: tzinfo) -> float:
     """The beginning of the hour, day or week (on Monday) that a time belongs to."""
     hour = datetime.fromtimestamp(second, zone).replace(minute=0, second=0, microsecond=0)
@@ -190,7 +198,9 @@ def _sums(table: Table) -> list[Label[Any]]:
 
 def _figures(rows: Rows) -> dict[str, Any]:
     energy = {kind: fsum(getattr(row, "{}_{}_mj".format(*kind)) for row in rows) for kind in KINDS}
+    answers = fsum(row.answers for row in rows)
     return {
+        "confidence": fsum(row.confidence for row in rows) / answers if answers else None,
         "energy": [
             EnergyTotal(purpose=purpose, source=source, energy_mj=energy_mj)
             for (purpose, source), energy_mj in energy.items()

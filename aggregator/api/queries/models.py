@@ -25,7 +25,17 @@ from bitfleet.aggregator.api.views.models import (
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.model_states import Deployed
-from bitfleet.aggregator.models import backbone, classes, deployed, evaluation, exports, forgotten, pins, versions
+from bitfleet.aggregator.models import (
+    backbone,
+    classes,
+    deployed,
+    device_accuracy,
+    evaluation,
+    exports,
+    forgotten,
+    pins,
+    versions,
+)
 from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.models.evaluation import Evaluation, fine_tuned_without
 from bitfleet.aggregator.planner.accuracy import ModelAccuracy
@@ -205,9 +215,9 @@ def model_on(session: JobSession, context: JobContext, device: Device, precision
 
 def accuracy_on(session: JobSession, device: Device, model: RunningModel | None) -> str:
     """Describe the accuracy of the model that a device runs. Empty if it is not measured."""
-    if model is None or model.accuracy_record is None:
+    if model is None:
         return ""
-    return deployed.describe_accuracy_on(device, session.get_one(Model, model.version), model.accuracy_record)
+    return device_accuracy.describe_accuracy_on(device, session.get_one(Model, model.version), model.accuracy_record)
 
 
 def accuracies_for(session: JobSession, context: JobContext, device: Device) -> dict[str, ModelAccuracy]:

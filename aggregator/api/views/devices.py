@@ -11,9 +11,10 @@ from bitfleet.aggregator.api.views.energy import DayView, day_amount, day_figure
 from bitfleet.aggregator.api.views.members import DeviceAgentView
 from bitfleet.aggregator.api.views.models import GainView, RunningModel, model_title, rung_heading, rung_namer
 from bitfleet.aggregator.api.views.pins import DevicePin, pin_cell
+from bitfleet.aggregator.model_states import ClassTest, DeviceTest
 from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.problems import Cause, Exclusion
-from bitfleet.common.number_formats import size, span
+from bitfleet.common.number_formats import percent, size, span
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
 from bitfleet.protocol.model.rungs import RungNamer
@@ -70,6 +71,8 @@ class DeviceStatus(View):
     day_limit_j: float | None = Field(default=None, description="what both may amount to; null on mains power")
     fixed_rung: str = Field(default="", description="set by an operator; empty if the fleet chooses")
     pin: DevicePin | None = Field(default=None, description="its own, or that of its group or job; null for none")
+    test: DeviceTest | None = Field(default=None, description="null until it has tested the file that it runs")
+    confidence: float | None = Field(default=None, description="the mean over its answers of about the last day")
 
 
 class DeviceView(DeviceStatus):
@@ -197,6 +200,17 @@ def device_table(devices: Sequence[DeviceView]) -> Table[DeviceView]:
     ]
     troubled = (row for row in devices if row.note.startswith(NEEDS_OPERATOR) and not row.revoked)
     return Table(columns, devices, [f"{row.id} {row.note}" for row in troubled])
+
+
+def class_table(test: DeviceTest) -> Table[ClassTest]:
+    columns: list[Column[ClassTest]] = [
+        Column("class", lambda row: row.name),
+        Column("test pictures", lambda row: f"{row.pictures:,}", is_number=True),
+        Column("correct", lambda row: f"{row.right:,}", is_number=True),
+        Column("precision", lambda row: percent(row.precision), is_number=True),
+        Column("recall", lambda row: percent(row.recall), is_number=True),
+    ]
+    return Table(columns, test.classes, test.notes)
 
 
 def _version(device: DeviceView) -> str:

@@ -260,6 +260,7 @@ class HistoryFigures(View):
 
     energy: list[EnergyTotal] = Field(description="zero totals are omitted")
     pictures: int = Field(0, description="how many were classified")
+    confidence: float | None = Field(None, description="the mean over the answers of the fleet's models, if any")
     sent_bytes: int = Field(description="by devices; before schema 6 of the database, updates alone")
     received_bytes: int = Field(description="by devices; 0 before schema 6 of the database")
     offers: int = Field(description="how often devices were asked to train")

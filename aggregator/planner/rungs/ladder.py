@@ -39,6 +39,7 @@ from bitfleet.aggregator.planner.rungs.ranking import (
     RungStatus,
     cheapest_sensible,
     credited_accuracies,
+    is_reduced,
     nearest,
     nearly_fitting,
     objections_for,
@@ -177,6 +178,8 @@ class Ladder:
 
     def _is_worse(self, name: str, runs: str) -> bool:
         """Rungs may be measured by different devices. A clear lead on the same pictures outweighs the shown figures."""
+        if self.statuses[runs].has_weak_evidence and is_reduced(runs, name):
+            return False
         other = self.statuses[name].ranked
         own = self.statuses[runs].ranked
         lead_points = 100 * (other.accuracy - own.accuracy) if other and own else 0.0

@@ -3,6 +3,8 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
+from math import inf
+from operator import le
 from typing import Final
 
 from bitfleet.aggregator.planner.accuracy import Drop, Rating
@@ -11,6 +13,7 @@ from bitfleet.aggregator.planner.judging import Pictures, covers
 from bitfleet.aggregator.planner.rungs.options import EQUAL, RETURN_ROOM, Member, Option, cautious_needs, same
 from bitfleet.aggregator.planner.rungs.reasons import BEHIND, UNMEASURED, WITHDRAWN, Objection
 from bitfleet.protocol.costs.limits import ENERGY, Limits
+from bitfleet.protocol.model.rungs import Resized, parse_rung
 
 # --- how the rungs of a ladder rank, and which of them a device may not move to ---
 
@@ -23,7 +26,8 @@ class RungStatus:
     """A rung's accuracy if it is measured, why no device may run it if none may, and the pictures behind it.
 
     Rungs may be measured by different devices. `ranked` is the top rung's accuracy, plus the difference between the two
-    on the devices that have measured both. `validation_lead` is the same difference in the mean validation score.
+    on the devices that have measured both.
+    With `has_weak_evidence`, that difference is on similar pictures, or is one site's alone.
     A rung that `leads` ranks above the top rung, which was only derived from it.
     `lost_points` is its distance from the best rung if that is large and beyond chance, and otherwise 0.
     """
@@ -34,7 +38,7 @@ class RungStatus:
     coverage: Pictures = field(default_factory=dict)
     is_withdrawn: bool = False
     ranked: Rating | None = None
-    validation_lead: float = 0.0
+    has_weak_evidence: bool = False
     leads: bool = False
     lost_points: int = 0
 
@@ -71,7 +75,7 @@ def _may_stay(own: RungStatus, top: RungStatus) -> bool:
 
 
 def credited_accuracies(found: Mapping[str, RungStatus]) -> dict[str, float]:
-    """Return the accuracy by which measured rungs are ranked. A lower one counts as better only if its lead is real."""
+    """Return the accuracy by which measured rungs are ranked. A lower one counts as better only by a clear lead."""
     higher = dict[str, Rating]()
     accuracies = dict[str, float]()
     for name, each in sorted(found.items(), key=lambda item: not item[1].leads):
@@ -79,16 +83,21 @@ def credited_accuracies(found: Mapping[str, RungStatus]) -> dict[str, float]:
             continue
         accuracies[name] = own.accuracy
         for other, rating in higher.items():
-            if not _is_real(Drop(own, rating), each.validation_lead - found[other].validation_lead):
+            if not Drop(own, rating).exceeds(0) or (each.has_weak_evidence and is_reduced(name, other)):
                 accuracies[name] = min(accuracies[name], accuracies[other])
         if not each.blocked_reason:
             higher[name] = own
     return accuracies
 
 
-def _is_real(lead: Drop, validation_lead: float) -> bool:
-    """Whether a lead in accuracy is beyond chance, or the validation score confirms it."""
-    return lead.exceeds(0) or (lead.points >= LEAD_POINTS and validation_lead > 0)
+def is_reduced(name: str, other: str) -> bool:
+    """Whether a rung has fewer bits or pixels than another, and more of neither."""
+    return name != other and all(map(le, _bits_and_pixels(name), _bits_and_pixels(other)))
+
+
+def _bits_and_pixels(name: str) -> tuple[float, float]:
+    rung = parse_rung(name)
+    return rung.weight_bits, rung.pixels if isinstance(rung, Resized) else inf
 
 
 # --- a device that nothing fits: which limits conflict, and which option comes closest ---

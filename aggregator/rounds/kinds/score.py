@@ -11,13 +11,16 @@ from typing import Final
 
 from pydantic import TypeAdapter
 
+from bitfleet.aggregator.background import Lane
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.model_states import Validation
-from bitfleet.aggregator.models import backbone, scores, versions
+from bitfleet.aggregator.models import backbone, exports, scores, versions
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.planner.judging import Comparison, Judgement, Outcome, outcome_of
 from bitfleet.aggregator.planner.next_work import can_release, judgement
+from bitfleet.aggregator.planner.site_tests import accuracy_in, pictures_in
+from bitfleet.aggregator.planner.snapshot import RungState, Version
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import committing
 from bitfleet.aggregator.rounds.kinds import solve
@@ -25,7 +28,15 @@ from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, RoundKind, S
 from bitfleet.aggregator.rounds.kinds.solve import SOLVE
 from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.scheduler import decisions, ladder
-from bitfleet.aggregator.scheduler.ladder import budgeted, candidates, fine_tuning, stages, validation, wanted_sums
+from bitfleet.aggregator.scheduler.ladder import (
+    budgeted,
+    candidates,
+    fine_tuning,
+    second_opinions,
+    stages,
+    validation,
+    wanted_sums,
+)
 from bitfleet.aggregator.scheduler.ladder.flipping import plan_of
 from bitfleet.aggregator.scheduler.tasks import Work, mark_missed, tasks_of, terms_of, was_put_off
 from bitfleet.aggregator.scheduler.view import FleetView, Part, Rejection, Step
@@ -33,9 +44,10 @@ from bitfleet.aggregator.storage import columns, history, stored_devices, stored
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms
+from bitfleet.common.number_formats import plural
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
-from bitfleet.protocol.classifier.held_out import decode_with_score
+from bitfleet.protocol.classifier.held_out import decode_report, decode_with_score
 from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.rungs import needs_training, parse_rung
 from bitfleet.protocol.wire.messages import Manifest, Offer
@@ -54,8 +66,16 @@ class Scores(Sum):
 
     def add(self, update: Part) -> None:
         self.parts.append(update)
-        score, grouping = decode_with_score(self.read(update.digest))
-        measured = DeviceScore(score, *self._tasks[update.task], grouping=grouping)
+        report = decode_report(self.read(update.digest))
+        score, grouping = decode_with_score(report.score)
+        measured = DeviceScore(
+            score,
+            *self._tasks[update.task],
+            grouping=grouping,
+            twin_share=report.twin_share,
+            test_source=report.test_source,
+            test=next(iter(report.test), None),
+        )
         if measured.version >= self.by_device.get(update.device, measured).version:
             self.by_device[update.device] = measured
 
@@ -109,6 +129,7 @@ class Score(RoundKind):
             "held_out": bytes.fromhex(base.held_out),
             "held_out_bytes": size_bytes,
             "pictures": base.pictures,
+            "wants_report": True,
         }
         with context.store.reading() as session:
             urgencies = budgeted.urgency_of_scores(session, base, [row.id for row in rows])
@@ -116,6 +137,9 @@ class Score(RoundKind):
             trainers = _possible_trainers(session, context, base, rows)
         by_folds = {folds: replace(work, fields=fields | {"folds": folds}) for folds in (HELD_OUT_FOLDS, FOLDS)}
         offers = {row: by_folds[HELD_OUT_FOLDS if row.id in trainers else FOLDS] for row in rows}
+        for row in rows:
+            if test_source := validation.tests_to_score(context, row.info.test_source):
+                offers[row] = replace(offers[row], fields={**offers[row].fields, "test_source": test_source})
         return budgeted.with_flags(offers, urgencies)
 
     def deadline(self, job: Job) -> tuple[float, float]:
@@ -136,7 +160,7 @@ class Score(RoundKind):
         return stored_tasks.is_score_for(terms_of(current).scored)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
-        if (pictures := decode_with_score(data)[0].pictures) > manifest.samples:
+        if (pictures := decode_with_score(decode_report(data).score)[0].pictures) > manifest.samples:
             raise Malformed(f"score of {pictures} pictures: the manifest says {manifest.samples}")
         return Checked(len(data))
 
@@ -173,11 +197,18 @@ class Score(RoundKind):
                 rung, candidate = validation.with_candidate(session, context, base)
                 is_current = not wanted_sums.has_changed(session, context, base)
             found = judgement(rung, candidate)
+            made = candidates.successor(current, base, backbone=base.backbone, held_out=base.held_out, **base.solved)
+            is_compared = rung.released is not None and found is not Judgement.UNDECIDED and not base.is_approved
+            if is_compared and scores.needs_test(context, base):
+                rung, candidate = _with_hold_out(context, made, base)
+                found = judgement(rung, candidate)
             if found is not Judgement.UNDECIDED and (outcome := outcome_of(candidate.comparison)):
                 with context.store.transaction() as session:
                     if last := fine_tuning.own_last_round(session, base):
                         last.terms = last.terms | {"outcome": outcome.value}
                     _log_result(session, base, outcome)
+                    if found is Judgement.APPROVED:
+                        _note_approval(session, context, current, base, candidate.comparison)
                     if found is Judgement.NO_BETTER and needs_training(parse_rung(base.rung)):
                         decisions.offer_rungs(session, context, current.number)  # devices may now run it untrained
             if found in {Judgement.NO_BETTER, Judgement.NOT_COMPARED}:
@@ -185,9 +216,6 @@ class Score(RoundKind):
                 return candidates.drop(context, current, objection, Ending.NO_BETTER)
             is_approved = found is Judgement.APPROVED
             if is_current and can_release(rung, replace(candidate, is_approved=is_approved)):
-                made = candidates.successor(
-                    current, base, backbone=base.backbone, held_out=base.held_out, **base.solved
-                )
                 return committing.release(context, current, made, base)
         with move(context, RoundState.COMMITTED) as (session, moved):
             moved.closed_at = context.fleet.clock()
@@ -199,6 +227,31 @@ class Score(RoundKind):
 
 
 SCORE: Final = Score()
+
+
+def _with_hold_out(context: JobContext, made: Model, base: Model) -> tuple[RungState, Version]:
+    """Test a candidate on the aggregator's pictures, with the file that its release would have. Raises NotYet."""
+    (file,) = exports.keep_in_lane(context, Lane.EXPORT, made, [made.rung])
+    with context.store.transaction() as session:
+        row = session.get_one(Model, base.version)
+        scores.record_test(session, context, row, file)
+        return validation.with_candidate(session, context, row)
+
+
+def _note_approval(session: JobSession, context: JobContext, current: Round, base: Model, found: Comparison) -> None:
+    if found.goes_back:
+        rung = context.job.rung_name(base.rung)
+        note = f"{rung} returns to the pretrained network, which is better {_describe_evidence(found)}"
+        session.get_one(Round, current.number).note = note
+    else:
+        second_opinions.record(session, context, session.get_one(Model, base.version))
+
+
+def _describe_evidence(comparison: Comparison) -> str:
+    if tests := comparison.tests:
+        accuracies = f"{accuracy_in(tests.after):.0%} against {accuracy_in(tests.before):.0%}"
+        return f"on {plural(pictures_in(tests.after), 'test picture')}: {accuracies}"
+    return f"on {plural(comparison.after.held_back, 'validation picture')}"
 
 
 def _log_result(session: JobSession, candidate: Model, outcome: Outcome) -> None:
@@ -250,6 +303,13 @@ def _possible_trainers(session: JobSession, context: JobContext, base: Model, ro
 def _objection(rung: str, found: Judgement, comparison: Comparison) -> str:
     if found is Judgement.NOT_COMPARED:
         return f"fine-tuned {rung} was not used: no device had compared it on validation pictures"
+    if comparison.goes_back:
+        return f"{rung} stays fine-tuned: the pretrained network is not clearly better {_describe_evidence(comparison)}"
+    if comparison.tests and comparison.tests.difference.is_loss(0.0):
+        return f"fine-tuned {rung} was worse {_describe_evidence(comparison)}"
+    if comparison.needs_proof and outcome_of(comparison) is Outcome.UNPROVEN:
+        pictures = plural(comparison.after.held_back, "similar picture")
+        return f"fine-tuned {rung} gained too little on {pictures}; add test pictures or labels of another day"
     before = round(comparison.before.validation_score, 2)
     after = round(comparison.after.validation_score, 2)
     if outcome_of(comparison) is Outcome.UNPROVEN:

@@ -19,7 +19,7 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.judging import Outcome
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.ladder import fine_tuning, stages
+from bitfleet.aggregator.scheduler.ladder import fine_tuning, second_opinions, stages
 from bitfleet.aggregator.scheduler.tasks import announce_state, committed, terms_of
 from bitfleet.aggregator.scheduler.view import Rejection
 from bitfleet.aggregator.storage import entries, stored_models, stored_rounds
@@ -41,10 +41,11 @@ def why_outdated(context: JobContext, current: Round) -> str:
     return SUPERSEDED if is_withdrawn or stages.of(base) is Stage.RETIRED else ""
 
 
-def make_rung(context: JobContext, number: int, rung: str) -> None:
+def make_rung(context: JobContext, number: int, rung: str, *, competes: bool = False) -> None:
     """Make the pretrained network a rung's candidate, and record that as a round without devices.
 
-    If the rung has a released version, its training was withdrawn or the job is moving, so nothing is compared.
+    Unless it `competes` with the rung's released version, that one's training was withdrawn or the job is moving, so
+    nothing is compared.
 
     Raises:
         BlobError, ModelError, ExportError: it is damaged, or differs from its reference.
@@ -55,7 +56,7 @@ def make_rung(context: JobContext, number: int, rung: str) -> None:
         first = backbone.origin(session)
         released = versions.released(session)
         row.digest = origin.digest if row.is_top else backbone.quantized(session, origin.backbone)[rung]
-    row.is_approved = row.rung in released
+    row.is_approved = row.rung in released and not competes
     if not row.is_top:
         file = with_new_backbone(context, row)
     else:
@@ -63,6 +64,10 @@ def make_rung(context: JobContext, number: int, rung: str) -> None:
         file = export_backbone(context, origin, number, Lane.EXPORT)
     if origin.backbone != first.backbone:
         note = "the fleet moves to another network, or to new features"
+    elif competes:
+        note = f"{context.job.rung_name(rung)} is compared with the pretrained network again, on new pictures"
+        with context.store.transaction() as session:
+            second_opinions.record(session, context, session.get_one(Model, released[rung].version))
     elif row.is_approved:
         note = f"{context.job.rung_name(rung)} returned to the pretrained network"
     else:

@@ -16,6 +16,7 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.judging import Freshness, Pictures, Present, assess
 from bitfleet.aggregator.planner.rungs.ranking import RungStatus
 from bitfleet.aggregator.planner.rungs.reasons import GUESSING, NEVER_TRAINED, UNMEASURED, UNTRAINED, Objection
+from bitfleet.aggregator.planner.site_tests import PairedTests, SiteResults, accuracy_in, pair_tests, pictures_in
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler.ladder import (
     candidates,
@@ -77,7 +78,7 @@ def of_rungs(session: JobSession, job: Job, also: Iterable[str] = ()) -> dict[st
                 coverage_without_substitutes(session, rung.row),
                 is_withdrawn(session, rung.row),
                 ranked.get(name),
-                _validation_lead(rung, rungs[TOP_RUNG]),
+                _has_weak_evidence(rung, rungs[TOP_RUNG]),
                 leads=name == leader,
                 lost_points=round(drop.points) if drop and drop.exceeds(FALL_POINTS) else 0,
             )
@@ -112,38 +113,41 @@ def _shown(session: JobSession, rung: _Measured) -> Rating | None:
     return replace(rating, accuracy=record.value, pictures=record.pictures) if record else rating
 
 
-def _tested(rung: _Measured) -> Rating | None:
+def _tests(one: _Measured, other: _Measured) -> PairedTests | None:
     """A rung without scores is not in use, whatever it got on the test pictures."""
-    record = scores.tested_accuracy(rung.row)
-    return Rating(record.version, rung.row.rung, record.value, record.pictures) if record and rung.rating else None
+    if not (one.rating and other.rating):
+        return None
+    before, after = (scores.site_results(each.row, each.scores) for each in (one, other))
+    return pair_tests(before, after, len(one.row.coverage))
+
+
+def _on_tests(row: Model, results: SiteResults) -> Rating:
+    return Rating(row.version, row.rung, accuracy_in(results), pictures_in(results))
 
 
 def _paired(one: _Measured, other: _Measured) -> Drop | None:
     """Rate two rungs on the best pictures that they have in common, or else on their own. None if one is unmeasured."""
-    before = _tested(one)
-    after = _tested(other)
-    if not (before and after and before.pictures == after.pictures):
-        own, others = pair_results(one.results, other.results)
-        before = _rating(one.row, own) or one.rating
-        after = _rating(other.row, others) or other.rating
+    if tests := _tests(one, other):
+        return Drop(_on_tests(one.row, tests.before), _on_tests(other.row, tests.after))
+    own, others = pair_results(one.results, other.results)
+    before = _rating(one.row, own) or one.rating
+    after = _rating(other.row, others) or other.rating
     return Drop(before, after) if before and after else None
 
 
 def _ranked(rung: _Measured, top: _Measured) -> Rating | None:
     drop = _paired(top, rung)
-    overall = _tested(top) or top.rating
+    overall = _paired(top, top)
     if drop is None or overall is None:
         return rung.rating
-    accuracy = drop.after.accuracy + (overall.accuracy - drop.before.accuracy)
+    accuracy = drop.after.accuracy + (overall.after.accuracy - drop.before.accuracy)
     return replace(drop.after, accuracy=min(1.0, max(0.0, accuracy)))
 
 
-def _validation_lead(rung: _Measured, top: _Measured) -> float:
-    own = scores.total(scores.only(rung.scores, top.scores))
-    other = scores.total(scores.only(top.scores, rung.scores))
-    if not (own.held_back and other.held_back):
-        return 0.0
-    return own.validation_score - other.validation_score
+def _has_weak_evidence(rung: _Measured, top: _Measured) -> bool:
+    if tests := _tests(top, rung):
+        return tests.difference.gain > 0 and tests.rests_on_one_site
+    return scores.are_on_similar(rung.scores)
 
 
 def _objection(session: JobSession, job: Job, rung: _Measured | None, drop: Drop | None) -> Objection | None:

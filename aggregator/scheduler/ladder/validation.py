@@ -1,14 +1,16 @@
 """Validate versions on the devices: whom to ask for scores, and how a candidate compares with the version in use."""
 
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.model_states import Stage
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.models.scores import DeviceScore, Scores
-from bitfleet.aggregator.planner.judging import Comparison, MissingData
+from bitfleet.aggregator.planner.judging import MANY_TWINS, Comparison, MissingData
 from bitfleet.aggregator.planner.runs import Run
+from bitfleet.aggregator.planner.site_tests import pair_tests
 from bitfleet.aggregator.planner.snapshot import RungState, Version
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import budgeted, fine_tuning, stages, wanted_sums
@@ -18,9 +20,10 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
 from bitfleet.aggregator.transport.leaves.peers import AWAY_S
 from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.classifier.gain import Difference
 from bitfleet.protocol.classifier.held_out import Grouping, class_bits
 from bitfleet.protocol.errors import RemoteProtocolError
-from bitfleet.protocol.model.rungs import CAPABILITY, parse_rung
+from bitfleet.protocol.model.rungs import CAPABILITY, needs_training, parse_rung
 
 # --- what the planner needs to judge a candidate; it is checked again before the release ---
 
@@ -69,7 +72,7 @@ def paired_scores(session: JobSession, candidate: Model, baseline: Model) -> tup
     before = {
         device: measured
         for device, measured in scores.only(scores.of_backbone(session, baseline.backbone), after).items()
-        if measured.version >= oldest and measured.may_be_of(after[device].source)
+        if measured.version >= oldest and measured.may_be_of(after[device].source, after[device].test_source)
     }
     return before, scores.only(after, before)
 
@@ -83,6 +86,10 @@ def _comparison(session: JobSession, context: JobContext, candidate: Model, base
     repairs_rounding = parse_rung(candidate.rung).weight_bits < 8
     last = fine_tuning.own_last_round(session, candidate)
     run = fine_tuning.schedule_of(last).run if last else Run()
+    is_on_similar = scores.are_on_similar(after)
+    is_weak = is_on_similar and (not repairs_rounding or _has_many_twins(after))
+    is_optional = not (baseline.trained or needs_training(parse_rung(candidate.rung)))
+    results = scores.site_results(baseline, before), scores.site_results(candidate, after)
     return Comparison(
         before=scores.total(before),
         after=scores.total(after),
@@ -91,7 +98,26 @@ def _comparison(session: JobSession, context: JobContext, candidate: Model, base
         waited_s=context.fleet.clock() - candidate.made_at,
         required_sigmas=None if repairs_rounding else context.job.required_gain,
         tolerated_sigmas=run.tolerated_sigmas,
+        accuracy=_difference(before, after),
+        classes=len(candidate.coverage),
+        tests=pair_tests(*results, len(candidate.coverage)),
+        is_on_similar=is_on_similar,
+        needs_proof=is_weak and is_optional and context.job.required_gain >= 0,
+        goes_back=bool(baseline.trained) and not candidate.trained,
     )
+
+
+def _has_many_twins(measured: Scores) -> bool:
+    twins = sum(each.twin_share * each.score.held_back for each in measured.values())
+    return twins > MANY_TWINS * scores.total(measured).held_back
+
+
+def _difference(before: Scores, after: Scores) -> Difference | None:
+    if not (scores.total(before).held_back and scores.total(after).held_back):
+        return None
+    earlier, _ = scores.on_validation(before)
+    later, _ = scores.on_validation(after)
+    return Difference.of_accuracies(earlier, later, scores.total(after).held_back)
 
 
 def expected_to_score(session: JobSession, context: JobContext, row: Model) -> set[str]:
@@ -113,7 +139,7 @@ EVALUATION_S: Final = 60.0
 
 def waiting_for_energy(view: FleetView, model: Model) -> set[str]:
     """Name the devices that have yet to measure a version, and do so when they have the energy."""
-    unscored = stored_devices.without_energy(view.session) - _have_measured(view.session, model)
+    unscored = stored_devices.without_energy(view.session) - _have_measured(view.session, view.context, model)
     if not (unscored and model.held_out):
         return set()
     expected = expected_to_score(view.session, view.context, model)
@@ -162,15 +188,24 @@ def scorers(view: FleetView, model: Model) -> list[Device]:
 
 
 def room_for(session: JobSession, context: JobContext, model: Model) -> int:
-    return max(0, scores.MOST_DEVICES - len(_have_measured(session, model) | evaluating(session, context, model)))
+    return max(
+        0, scores.MOST_DEVICES - len(_have_measured(session, context, model) | evaluating(session, context, model))
+    )
 
 
-def _have_measured(session: JobSession, model: Model) -> set[str]:
+def tests_to_score(context: JobContext, test_source: str) -> str:
+    """A leaf passes on no results of test pictures, and those that the aggregator has too must not count twice."""
+    is_hold_out = context.hold_out is not None and context.hold_out.source == test_source
+    return test_source if context.fleet.peers.evaluates_versions and not is_hold_out else ""
+
+
+def _have_measured(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the devices that have measured this very version, on the pictures that they have now."""
     last = scores.of_backbone(session, model.backbone)
     names = {device for device, measured in last.items() if measured.version == model.version}
     states = stored_devices.evaluation_states(session, frozenset(last)) if names else ()
-    return names - {state.id for state in states if not last[state.id].may_be_of(state.source)}
+    present = {state.id: (state.source, tests_to_score(context, state.test_source)) for state in states}
+    return names - {name for name, sources in present.items() if not last[name].may_be_of(*sources)}
 
 
 def evaluating(session: JobSession, context: JobContext, model: Model) -> set[str]:
@@ -191,19 +226,27 @@ def take_from_birth(session: JobSession, context: JobContext, device: Device) ->
     if not info.score or info.is_pinned or device.quarantined or not context.fleet.peers.evaluates_versions:
         return
     model = session.once(versions.released).get(device.precision)
-    if model is None or model.held_out != info.rated or device.id not in scores.stored_for(session, model.backbone):
+    if model is None or model.held_out != info.rated:
+        return
+    stored = scores.stored_for(session, model.backbone)
+    test_source = tests_to_score(context, info.test_source)
+    test = next((each for each in info.common_test if test_source and each.right <= each.pictures), None)
+    begins_scores = test is not None and model.is_top and not stored  # a fleet with one rung may never ask for any
+    if device.id not in stored and not begins_scores:
         return
     with suppress(RemoteProtocolError):  # a round asks for it instead
         score = held_out.decode_score(bytes.fromhex(info.score))
         sums = session.get(DeviceSums, (device.id, "", model.backbone))
-        last = scores.stored_for(session, model.backbone)[device.id]
-        omits_folds = model.trained and score.pictures == score.held_back and last["pictures"] > last["held_back"]
+        last = stored.get(device.id)
+        had_all_folds = last is not None and last["pictures"] > last["held_back"]
+        omits_folds = model.trained and score.pictures == score.held_back and had_all_folds
         if score.pictures <= info.samples and sums is not None and not (sums.doubt or omits_folds):
             classes = class_bits(answer.label for answer in info.answers)
             grouping = Grouping(info.held_back, info.groups, classes) if classes or not score.pictures else None
             measured = DeviceScore(
                 score, model.version, info.source, info.validation_accuracy, is_unasked=True, grouping=grouping
             )
+            measured = replace(measured, test_source=test_source, test=test)
             before = model.scores.get(device.id)
             scores.record_scores(session, model.backbone, {device.id: measured})
             context.has_new_scores |= model.scores[device.id] != before
@@ -211,7 +254,7 @@ def take_from_birth(session: JobSession, context: JobContext, device: Device) ->
 
 def _to_ask(view: FleetView, model: Model, able: set[str]) -> set[str]:
     """Name those that are `able` and online, and have neither measured this version nor just been asked."""
-    due = able - _have_measured(view.session, model) - evaluating(view.session, view.context, model)
+    due = able - _have_measured(view.session, view.context, model) - evaluating(view.session, view.context, model)
     if not due:
         return due
     if not model.on_trial:  # all devices measure a new backbone once, while they have its features

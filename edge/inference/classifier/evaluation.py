@@ -96,20 +96,26 @@ def _grouping_of(learner: SiteLearner, held_out: HeldOut, folds: int) -> Groupin
     return Grouping(counted.groups.held_back, counted.groups.count(), classes)
 
 
-def evaluate(request: dict[str, Any], learner: SiteLearner, held_out: HeldOut, own: Personalizer | None) -> Arrays:
+def evaluate(
+    request: dict[str, Any], learner: SiteLearner, held_out: HeldOut, own: Personalizer | None, twins_M: Numbers
+) -> Arrays:
     """Return the results of a `FeaturesRequest` that has classifiers to evaluate.
 
     Scores compare versions, so they are those of the fleet's classifier. The answers are those of the device's `own`.
+    Twins are no validation pictures, and do not count at all for a fine-tuned model.
     """
     model = learner.model
     common = learner.validate_common(held_out, request.get("fleet_pictures", 0))
     folds = request.get("folds") or model.folds
     learner = replace(learner, features=with_unknown(learner.features, model, folds))
-    score = encode_score(_score(learner, common, folds))
+    others_K = np.delete(np.arange(len(learner.features)), twins_M)
+    without_twins = replace(learner, features=learner.features.take(others_K))
+    scored = without_twins if model.is_trained else learner
+    validation = _score(without_twins, common, HELD_OUT_FOLDS)
+    score = encode_score(replace(_score(scored, common, folds), held_back=validation.held_back, merit=validation.merit))
     if request.get("folds"):
-        score += encode_grouping(_grouping_of(learner, common, folds))
+        score += encode_grouping(_grouping_of(scored, common, folds))
     encoded = np.frombuffer(score, np.uint8)
-    validation = _score(learner, common, HELD_OUT_FOLDS)
     accuracy = np.array(validation.right / max(1, validation.pictures))
     if request["backbone"]:
         if not model.is_trained:  # the rung may be fine-tuned before the device runs it
@@ -138,7 +144,7 @@ def with_unknown(features: Features, model: FeatureModel, folds: int) -> Feature
     is_unknown_N = np.zeros(len(features), bool)
     for part in _held_back_together(features, folds):
         is_held_N = np.isin(features.folds_N, part)
-        if region := _region_of(features.take(np.flatnonzero(~is_held_N)), model):
+        if region := region_of(features.take(np.flatnonzero(~is_held_N)), model):
             blocks = features.take(np.flatnonzero(is_held_N)).blocks()
             residuals = [region.residuals(codes_BI.astype(np.uint8)) for codes_BI, *_ in blocks]
             is_unknown_N[is_held_N] = np.concatenate(residuals) > region.limit
@@ -153,7 +159,7 @@ def _held_back_together(features: Features, folds: int) -> Iterator[list[int]]:
     yield from filter(None, (others[::2], others[1::2]))
 
 
-def _region_of(features: Features, model: FeatureModel) -> Region | None:
+def region_of(features: Features, model: FeatureModel) -> Region | None:
     """None if the pictures are too few for a rule, or in one fold, which cannot show how days or objects differ."""
     some = features.sample(MOST_RULE_PICTURES)
     classes = len(np.unique(some.labels_N))

@@ -168,6 +168,27 @@ def cache_in(folder: Path, model: FeatureModel) -> "FeatureCache":
     return FeatureCache(folder, model, folder.parent / CAMERA_FOLDER)
 
 
+def cache_below(folder: Path, name: str, model: FeatureModel) -> "FeatureCache":
+    """Open the cache of other pictures than the labelled ones, in a subfolder of the work folder."""
+    (folder / name).mkdir(exist_ok=True)
+    return FeatureCache(folder / name, model, folder.parent / CAMERA_FOLDER)
+
+
+def fill(
+    cache: "FeatureCache", model: FeatureModel, pictures: Stored, stamps: list[bytes], progress: Callable[[float], None]
+) -> None:
+    """Add the readable pictures that a cache lacks."""
+    for start in range(0, len(stamps), BLOCK):
+        fill_block(cache, model, pictures, stamps, start)
+        progress(min(1.0, (start + BLOCK) / len(stamps)))
+
+
+def fill_block(cache: "FeatureCache", model: FeatureModel, pictures: Stored, stamps: list[bytes], start: int) -> None:
+    missing = [number for number, stamp in enumerate(stamps[start : start + BLOCK], start) if stamp not in cache.rows]
+    if missing:
+        _compute(pictures, np.array(missing), stamps, model, cache, Colours(), lambda _: None)
+
+
 def stamp_of_copy(pixels: bytes, turn: Turn) -> bytes:
     """A turned copy is found by its picture's pixel digest, so it survives a new name or label."""
     return pixels[:-1] + bytes([turn])

@@ -4,7 +4,7 @@ import fcntl
 import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
 from mmap import ACCESS_READ, MADV_DONTNEED, mmap
@@ -26,7 +26,9 @@ from bitfleet.edge.inference.session import (
     release_file,
     session_of,
 )
+from bitfleet.protocol.classifier import thresholds
 from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, HELD_OUT_FOLDS, coarse
+from bitfleet.protocol.classifier.linear import LinearClassifier
 from bitfleet.protocol.classifier.metadata import facts_in, parse_step_and_zero
 from bitfleet.protocol.classifier.ridge import Float64
 from bitfleet.protocol.model.architecture import Architecture
@@ -131,6 +133,11 @@ class FeatureModel:
         pictures = re.sub(r"classes=\d+", "", self.network.spec)  # the spec determines how pictures are resized
         facts = [layers, str(self.precision), pictures, installed_version()]
         return sha256(json.dumps(facts).encode()).digest()
+
+    def classifier(self) -> LinearClassifier:
+        """Return the file's last layer, with its rule for `unknown` and its thresholds."""
+        plain = LinearClassifier.from_file(self._data)
+        return replace(plain, least_O=thresholds.of_outputs(self.facts, plain.names))
 
     @property
     def is_trained(self) -> bool:

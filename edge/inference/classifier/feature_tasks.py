@@ -19,21 +19,22 @@ import numpy as np
 
 from bitfleet.common.files.arrays import Arrays, write_arrays
 from bitfleet.datasets.dataset import Classes, DataError, NoLabels
-from bitfleet.datasets.load import open_source
 from bitfleet.datasets.parallel import on_threads
 from bitfleet.datasets.site_pictures import Sample, digest_of_labels
 from bitfleet.datasets.source import LabelledPictures, StampedFiles, StoredFiles, in_fleet
+from bitfleet.datasets.test_split import open_training
 from bitfleet.edge.inference.classifier.evaluation import evaluate, judged
 from bitfleet.edge.inference.classifier.feature_cache import Features, cache_in, features_of
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.flipped_copies import probe_of, with_copies
 from bitfleet.edge.inference.classifier.learner import Personalizer, SiteLearner
-from bitfleet.edge.inference.classifier.picture_checks import checked_for_copies
+from bitfleet.edge.inference.classifier.picture_checks import checked_for_copies, find_twins
+from bitfleet.edge.inference.classifier.site_tests import SiteTests
 from bitfleet.edge.inference.classifier.sums import encode_upload, total_sums
 from bitfleet.edge.inference.classifier.trainer import with_one
 from bitfleet.edge.inference.classifier.unlabelled import model_labelled_sums, unlabelled_features
 from bitfleet.edge.inference.kernel_choice import chosen_session
-from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.inference.session import ModelRefused, PersonalClassifier
 from bitfleet.edge.storage.held_out_files import read_classifiers
 from bitfleet.edge.training.task import (
     Progress,
@@ -53,8 +54,10 @@ from bitfleet.protocol.classifier.confidence import cross_validated_scale, spans
 from bitfleet.protocol.classifier.feature_sums import header_of, read
 from bitfleet.protocol.classifier.held_out import decode
 from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.precision import UInt8
 from bitfleet.protocol.wire.messages import StoredSums
-from bitfleet.protocol.wire.schema import from_map, unpack_map
+from bitfleet.protocol.wire.schema import pack, unpack
+from bitfleet.protocol.wire.testing import ScoreReport
 
 ATTEMPTS: Final = 4
 """Attempts to read all pictures while none changes. Features are cached, so only the first attempt is slow."""
@@ -95,12 +98,12 @@ def _sums(request: dict[str, Any], model: FeatureModel, found: "_Found", guessed
     upload = encode_upload(features.file, _stored_sums(request), (header, sums), plain, model_labelled)
     if turning.probes and not found.unturned:
         upload = replace(upload, probe=probe_of(features, model, request["fleet"]))
-    return {"payload": np.frombuffer(upload.to_bytes(), np.uint8)}
+    return {"payload": _as_array(upload.to_bytes())}
 
 
 def _stored_sums(request: dict[str, Any]) -> StoredSums | None:
     packed = bytes.fromhex(request.get("stored_sums") or "")
-    return from_map(StoredSums, unpack_map(packed)) if packed else None
+    return unpack(StoredSums, packed) if packed else None
 
 
 def answer(request: dict[str, Any], threads: int, send: Send) -> None:
@@ -126,6 +129,10 @@ def _run(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send)
     """Return the results, and a report without its times."""
     held_out = decode(read_classifiers(Path(request["held_out"]))) if request.get("held_out") else None
     report = Report(0, 0.0, 0.0, None, 0.0, 0.0, architecture=model.network.spec, precision=str(model.precision))
+    tests = _test_folder(request, model, folder, send)
+    if request.get("tests_file"):
+        personal = PersonalClassifier.read(Path(request["personal"])) if request["personal"] else None
+        return {"file_test": _as_array(pack(tests.run_file(personal)))}, report
     try:
         found = _features(request, model, folder, send)
     except NoLabels:
@@ -144,13 +151,30 @@ def _run(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send)
     own = None
     if request.get("personal"):
         own = Personalizer(model, held_out, learner, request["fleet_pictures"], keeps_common=is_held_back)
-    tensors = evaluate(request, learner, held_out, None if is_held_back else own)
+    twins = find_twins(features, model.roots, found.state, folder)
+    tensors = evaluate(request, learner, held_out, None if is_held_back else own, twins.numbers_M)
+    common_test = tests.run_common(learner, held_out, lacks_energy=request.get("lacks_energy", False))
+    if request.get("wants_report"):
+        scored = ScoreReport(tensors["payload"].tobytes(), twins.share, tests.state, common_test)
+        tensors["payload"] = _as_array(pack(scored))
+    elif common_test:
+        tensors["common_test"] = _as_array(pack(*common_test))
     if own is not None:
         _write_own(request, own, found.labelled, folder, send)
     report = replace(report, held_out_accuracy=float(tensors.pop("accuracy")))
     if (groups := judged(learner, held_out).groups) and groups.held_back:
         report = replace(report, held_back=groups.held_back, groups=groups.count())
     return tensors, report
+
+
+def _test_folder(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send) -> SiteTests:
+    progress = progress_sender(send)
+    state = request.get("test_source", "")
+    return SiteTests(Path(request["data"]), state, model, folder, lambda done: progress(Progress(done, 0, 0.0)))
+
+
+def _as_array(data: bytes) -> UInt8:
+    return np.frombuffer(data, np.uint8)
 
 
 def _write_own(request: dict[str, Any], own: Personalizer, labelled: str, folder: Path, send: Send) -> None:
@@ -223,7 +247,7 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
     """
     names = tuple(request["classes"]) if isinstance(request["classes"], list) else request["classes"]
     fleet = tuple(request["fleet"])
-    open_pictures = partial(open_source, Path(request["data"]), known=fleet)
+    open_pictures = partial(open_training, Path(request["data"]), known=fleet)
     progress = progress_sender(send)
     unreadable: tuple[str, ...] = ()
     turning = _turning(request, model)

@@ -1,17 +1,22 @@
-"""Checks a device's labelled pictures by their features, for altered copies and for wrong labels."""
+"""Checks a device's labelled pictures by their features, for altered copies, twins and wrong labels."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
 from bitfleet.datasets.dataset import Labels, Numbers
 from bitfleet.edge.inference.classifier.feature_cache import READ_RECORDS, Features
 from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO
 from bitfleet.protocol.classifier.class_names import question_of
 from bitfleet.protocol.classifier.confidence import usual_scale
+from bitfleet.protocol.classifier.feature_sums import HELD_OUT_FOLDS
 from bitfleet.protocol.classifier.linear import softmax
 from bitfleet.protocol.classifier.ridge import Float64
 from bitfleet.protocol.model.precision import Float32
@@ -87,6 +92,63 @@ def _directions(features: Features, roots: int, numbers_M: Numbers) -> Iterator[
     for numbers_B in blocks:
         z_BI = values_RI[features.rows_N[numbers_B]] - sum_I / len(numbers_M)
         yield numbers_B, z_BI / np.maximum(np.linalg.norm(z_BI, axis=1, keepdims=True), 1e-6)
+
+
+# --- Twins ---
+# Without days or objects, a validation picture may have a twin that fine-tuning learns from, such as a second exposure
+# of one tile. A model that learns by heart gets it right, so it must not count. Twins differ from the mean of their
+# class in the same way.
+
+TWIN_COSINE: Final = 0.6
+"""Among photographs of tiles, this finds nine in ten of the repeated exposures, and nine in ten finds are such."""
+MOST_COMPARED: Final = 2000
+"""The time grows with the square of a class. More pictures than this are hard to learn by heart, and not checked."""
+LEAST_LEFT: Final = 8
+"""Validation keeps this many pictures, and half of them, even if a fixed camera has only twins."""
+TWINS_FILE: Final = "twins"
+
+
+class Twins(NamedTuple):
+    """The validation pictures to leave out, and the share of all validation pictures that have a twin."""
+
+    numbers_M: Numbers
+    share: float = 0.0
+
+
+def find_twins(features: Features, roots: int, state: bytes, folder: Path) -> Twins:
+    """All backbones must be compared on the same pictures, so the first one decides for this `state` of them."""
+    validated_M = np.flatnonzero(features.folds_N < HELD_OUT_FOLDS)
+    groups = features.groups
+    if groups is None or groups.held_back in APPLIES_TO or len(features) > MOST_COMPARED or not len(validated_M):
+        return Twins(validated_M[:0])
+    nearest_N = _stored_nearest(folder / TWINS_FILE, state, len(features))
+    if nearest_N is None:
+        nearest_N = _nearest_in_training(features, roots)
+        with suppress(OSError):  # a full disk must not fail the evaluation
+            write_arrays(folder / TWINS_FILE, {"nearest": nearest_N}, {"state": state}, lasting=False)
+    closest_M = validated_M[np.argsort(-nearest_N[validated_M], kind="stable")]
+    twins_M = closest_M[nearest_N[closest_M] > TWIN_COSINE]
+    most = max(0, min(len(validated_M) // 2, len(validated_M) - LEAST_LEFT))
+    return Twins(twins_M[:most], len(twins_M) / len(validated_M))
+
+
+def _stored_nearest(path: Path, state: bytes, pictures: int) -> Float32 | None:
+    with suppress(OSError, DamagedArrays, KeyError):
+        arrays, values = read_arrays(path)
+        if values["state"] == state and len(arrays["nearest"]) == pictures:
+            return arrays["nearest"]
+    return None
+
+
+def _nearest_in_training(features: Features, roots: int) -> Float32:
+    """Return each picture's largest cosine with a picture of its class that fine-tuning learns from."""
+    nearest_N = np.zeros(len(features), np.float32)
+    for label in np.unique(features.labels_N):
+        numbers_M = np.flatnonzero(features.labels_N == label)
+        z_MI = np.vstack([z_BI for _, z_BI in _directions(features, roots, numbers_M)])
+        trained_TI = z_MI[features.folds_N[numbers_M] >= HELD_OUT_FOLDS]
+        nearest_N[numbers_M] = (z_MI @ trained_TI.T).max(axis=1, initial=0)
+    return nearest_N
 
 
 # --- Suspect labels ---

@@ -84,7 +84,8 @@ RECORDINGS: Final = (*VIDEOS, ".m4a", ".mp3", ".wav")
 """Video and audio files that phones and cameras store next to photographs."""
 _OTHERS: Final = DESCRIPTIONS + RECORDINGS
 TRAINING: Final = ("train", "training")
-HELD_OUT: Final = ("test", "testing", "val", "valid", "validation")
+TESTING: Final = ("test", "testing")
+HELD_OUT: Final = (*TESTING, "val", "valid", "validation")
 COLLECTIONS: Final = frozenset({"data", "dataset", "images", "img", "imgs", "photos", "pictures"})
 """A folder with one of these names is not a class if it is the only folder."""
 UNLABELLED: Final = frozenset({"no label", "nolabel", "unlabeled", "unlabelled"})
@@ -352,7 +353,7 @@ def _holders(folders: Sequence[_Folder], depth: int) -> list[_Folder]:
 def _repeats(folders: Sequence[_Folder]) -> list[_Folder]:
     """Return the folders that have their neighbours' classes again: a split, or a second copy of the set."""
     names = {simplified(folder.name) for folder in folders}
-    nested = [folder for folder in folders if len(folder.inner & names) > 1]
+    nested = [folder for folder in folders if len(folder.inner & names) > 1 or _has_test_classes(folder, folders)]
     if not nested:
         return []
     present = {file for folder in folders for file in folder.files}
@@ -362,6 +363,15 @@ def _repeats(folders: Sequence[_Folder]) -> list[_Folder]:
         return all(above + file.removeprefix(f"{folder.path}/") in present for file in folder.files)
 
     return [folder for folder in nested if folder.is_part or (len(nested) == 1 and is_copy(folder))]
+
+
+def _has_test_classes(folder: _Folder, folders: Sequence[_Folder]) -> bool:
+    """Whether a folder `test` has class folders, however few. A class of that name is arranged like its neighbours."""
+    if folder.part not in TESTING or len(folders) == 1 or not any(map(_could_be_label, folder.inner)):
+        return False
+    has_own_pictures = any(file.rpartition("/")[0] == folder.path and is_picture(file) for file in folder.files)
+    neighbours = (other for other in folders if other is not folder and not other.is_part)
+    return not has_own_pictures and all(folder.inner.isdisjoint(other.inner) for other in neighbours)
 
 
 def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder], known: KnownClasses) -> Layout:

@@ -46,6 +46,11 @@ class Sample(NamedTuple):
         return len(set(self.keys).symmetric_difference(keys)) > CHANGED_SHARE * len(keys)
 
 
+def by_hash(paths: Iterable[Path]) -> list[Path]:
+    """Sort by the hash of each name, so that the first ones are a random sample that hardly changes as more come."""
+    return sorted(paths, key=lambda path: sha256(os.fsencode(path.name)).digest())
+
+
 def digest_of_labels(files: Iterable[Path]) -> str:
     """Identify labelled pictures by their names and those of their class folders."""
     return sha256(b"\0".join(sorted(os.fsencode(f"{file.parent.name}/{file.name}") for file in files))).hexdigest()

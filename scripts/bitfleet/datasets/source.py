@@ -90,9 +90,10 @@ class Stored(Protocol):
 
 @dataclass(frozen=True)
 class StoredFiles:
-    """Pictures stored one per file."""
+    """Pictures stored one per file. `fast` is as in `read_picture`."""
 
     paths: Sequence[Path]
+    fast: bool = field(default=False, kw_only=True)
 
     def __len__(self) -> int:
         return len(self.paths)
@@ -107,7 +108,8 @@ class StoredFiles:
         pictures_NCHW = np.empty((len(numbers_N), *input_shape), np.uint8)
         reasons = Reasons()
         paths = (self.paths[number] for number in numbers_N.tolist())
-        for done, (found, counted) in enumerate(decoded(partial(_read, input_shape), paths, input_shape)):
+        read = partial(_read, input_shape, fast=self.fast)
+        for done, (found, counted) in enumerate(decoded(read, paths, input_shape)):
             if isinstance(found, str):
                 reasons[int(numbers_N[done])] = found
             else:
@@ -229,11 +231,11 @@ class StoredArray:
         return np.arange(self.count) if self.numbers_N is None else self.numbers_N
 
 
-def _read(input_shape: Shape, path: Path) -> tuple[Pictures | str, Colours]:
+def _read(input_shape: Shape, path: Path, *, fast: bool) -> tuple[Pictures | str, Colours]:
     """Return a picture or why it is unreadable, with a count that no other thread changes."""
     colours = Colours()
     try:
-        return read_picture(path, input_shape, colours), colours
+        return read_picture(path, input_shape, colours, fast=fast), colours
     except DataError as error:
         return str(error), colours
 

@@ -15,7 +15,7 @@ from flower.resnet18 import BATCH, Plan, ResNet18
 
 from bench import runtimes
 from bench.fedavg_runs import MB, RUNG, Costs, Outcome, PictureSet, Usage
-from bench.learning_fleet import file_of_fleet
+from bench.learning_fleet import model_of_fleet
 from bench.learning_runs import Run
 from bench.turns import Player
 from bitfleet.aggregator.jobs.pretrained.network import pinned_weights
@@ -54,10 +54,10 @@ class Inputs:
         """Read them from the file of a fleet that does not fine-tune."""
         file = keep / f"{pictures.name}-untrained.onnx"
         if not file.exists():
-            onnx = file_of_fleet(Run(pictures.folder, (RUNG,), trains=False), pictures.devices, keep)
-            if onnx is None:
+            made = model_of_fleet(Run(pictures.folder, (RUNG,), trains=False), pictures.devices, keep)
+            if made is None:
                 raise SystemExit(f"{pictures.folder}: too few pictures to make {RUNG}")
-            write_atomic(file, onnx)
+            write_atomic(file, made.onnx)
         model = FeatureModel(file)
         classes = Model(file.read_bytes()).classes
         return cls(list(classes), list(flips.in_facts(model.facts)), model.network.input_shape)

@@ -6,6 +6,7 @@
     scripts/bench/learning --data SETS/{meters,pcb} --case sites --alone --untrained --keep RUNS
     scripts/bench/learning --data SETS/{traffic,wheels,office} --by-site --rung W8A8 --alone --untrained --seeds 3
     scripts/bench/learning --data SETS/{wheels,office} --unequal --seeds 4
+    scripts/bench/learning --data SETS/{traffic,wheels,office} --confidence --rung W4A4@48
 
 Without --by-site, --alone does not fine-tune.
 A fleet has the real aggregator and the agents' tasks, without a broker. Choose settings with `--split val`.
@@ -39,7 +40,14 @@ from typing import Any, Final
 import evidence
 from evidence import Figure
 
-from bench import learning_figures, learning_making, learning_runs, learning_sites, learning_unequal
+from bench import (
+    learning_confidence,
+    learning_figures,
+    learning_making,
+    learning_runs,
+    learning_sites,
+    learning_unequal,
+)
 from bench.harness import console, finish, limited, options, scratch
 from bench.learning_fleet import outcome_of
 from bench.learning_pictures import CASES, has_sites
@@ -51,7 +59,17 @@ from bitfleet.edge.system.cores import usable_cores
 from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED
 from bitfleet.provisioning import source
 
-NOT_BY_SITE: Final = ("metered", "case", "devices", "per_class", "split", "against", "making", "workers")
+NOT_BY_SITE: Final = (
+    "metered",
+    "case",
+    "devices",
+    "per_class",
+    "split",
+    "against",
+    "making",
+    "workers",
+    "test_folders",
+)
 """The options that --by-site has no use for."""
 
 
@@ -64,7 +82,7 @@ def main() -> None:
         parser.error("--plot needs --by-site")
     arguments.start = arguments.start or start_of(PRETRAINED[arguments.network])
     runs = _runs(arguments)
-    if arguments.by_site is not None or arguments.unequal:
+    if arguments.by_site is not None or arguments.unequal or arguments.confidence:
         _by_site(parser, arguments, runs)
     baseline_runs, baseline = _baseline(parser, arguments.against, runs)
     wanted = [*runs, *baseline_runs]
@@ -94,6 +112,8 @@ def _by_site(parser: ArgumentParser, arguments: Namespace, runs: Sequence[Run]) 
     try:
         if arguments.unequal:
             learning_unequal.main(arguments, runs)
+        elif arguments.confidence:
+            learning_confidence.main(arguments, [run for run in runs if not run.seed])
         else:
             learning_sites.main(arguments, [run for run in runs if not run.seed])
     except DataError as error:
@@ -116,6 +136,7 @@ def _runs(arguments: Namespace) -> list[Run]:
             job,
             arguments.metered,
             trains=not arguments.untrained,
+            test_folders=arguments.test_folders,
         )
         for per_class in arguments.per_class
         for seed in range(arguments.seeds)
@@ -155,6 +176,8 @@ def _parser() -> ArgumentParser:
     parser.add_argument("--rung", nargs="+", default=["W4A4@96"], help="what the devices want, in turn (W4A4@96)")
     parser.add_argument("--metered", type=int, default=0, metavar="N", help="devices on a metered link (0)")
     parser.add_argument("--unequal", action="store_true", help="by site, compare equal devices with unequal ones")
+    parser.add_argument("--confidence", action="store_true", help="by site, check the warning that needs no labels")
+    parser.add_argument("--test-folders", action="store_true", help="give the devices half of the test pictures")
     parser.add_argument("--case", choices=CASES, default=CASES[0], help="how the pictures are divided (even)")
     parser.add_argument("--by-site", nargs="*", choices=TRIALS, metavar="TRIAL", help="test each site (all trials)")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="fleets for each set (1)")

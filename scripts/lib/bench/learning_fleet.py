@@ -9,7 +9,7 @@ from itertools import pairwise
 from math import sqrt
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Final, NamedTuple
 
 from onnx import load_from_string
 from sqlalchemy import select
@@ -22,11 +22,13 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.planner.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage import tables
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets.test_split import open_training, state_of_tests
 from bitfleet.edge.inference.classifier import feature_cache
 from bitfleet.edge.storage.files import CAMERA_FOLDER
 from bitfleet.export.blas import one_thread
@@ -99,8 +101,16 @@ def play(run: Run, shared: Path) -> Outcome:
     return outcome
 
 
-def file_of_fleet(run: Run, photographs: Sequence[Photographs], shared: Path) -> bytes | None:
-    """Run a fleet whose devices have these pictures, and return the file of the run's first rung, if it is made."""
+class FleetModel(NamedTuple):
+    """A rung's file, its held-out classifiers, and its figure."""
+
+    onnx: bytes
+    held_out: bytes
+    accuracy: ModelAccuracy | None
+
+
+def model_of_fleet(run: Run, photographs: Sequence[Photographs], shared: Path) -> FleetModel | None:
+    """Run a fleet whose devices have these pictures, and return the run's first rung, if it is made."""
     features = _features_folder(run, shared)
     with one_thread(), TemporaryDirectory(prefix="bitfleet-bench-") as name:
         folder = Path(name)
@@ -119,7 +129,11 @@ def file_of_fleet(run: Run, photographs: Sequence[Photographs], shared: Path) ->
                         _share_features(folder, features)
                     is_training = True
             made = fleet.made(run.rungs[0])
-            return fleet.blobs.get(made[1].digest) if made else None
+            if made is None:
+                return None
+            version, file = made
+            accuracy = scores.validated_accuracy(version)
+            return FleetModel(fleet.blobs.get(file.digest), fleet.blobs.get(version.held_out), accuracy)
 
 
 def _copy(photographs: Photographs, folder: Path) -> None:
@@ -187,6 +201,7 @@ def _device(run: Run, fleet: Aggregator, folder: Path, index: int) -> LoneDevice
     latency_ms = SLOW_LATENCY_MS if index in run.slow else LATENCY_MS
     costs = tuple(Cost(str(each), latency_ms, 1, EnergySource.MODELLED) for each in fleet.context.job.precisions)
     birth = replace(birth_of(data), costs=costs, metered_mb_per_month=METERED_MB if index < run.metered else 0.0)
+    birth = replace(birth, test_source=state_of_tests(data, open_training(data)))
     device = LoneDevice(fleet, data, work, birth, lambda _: None, name)
     device.want(run.rungs[index % len(run.rungs)])
     return device

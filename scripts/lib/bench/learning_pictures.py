@@ -49,6 +49,9 @@ def has_sites(run: Run) -> bool:
 def deal(run: Run, index: int, folder: Path) -> None:
     """Put links to one device's pictures into a folder."""
     photographs = photographs_of(run)
+    if run.test_folders:
+        tests = found_in(run.data / run.split)
+        link(folder / "test", {label: files[index : len(files) // 2 : run.devices] for label, files in tests.items()})
     if run.case == "sites":
         _link_sites(folder, photographs, _dealt_sites(run, photographs)[index])
     elif run.case == "disjoint":
@@ -87,6 +90,8 @@ def _link_sites(folder: Path, photographs: Photographs, sites: Counter[str]) -> 
 def score(run: Run, model: Model) -> Score:
     """Test a model on all classes of the set, including those that it has not learned."""
     tests = found_in(run.data / run.split)
+    if run.test_folders:
+        tests = {label: files[len(files) // 2 :] for label, files in tests.items()}
     answers = [(label, answer) for label, files in tests.items() for answer in model.classify(files)]
     noise_NHWC = np.random.default_rng(run.seed).integers(0, 256, (NOISE_PICTURES, model.pixels, model.pixels, 3), "u1")
     others = _of_other_sets(run)

@@ -38,6 +38,8 @@ class Run:
     """The only device that joins."""
     slow: Sequence[int] = ()
     """The devices that report being five times slower."""
+    test_folders: bool = False
+    """Whether the devices share the first half of the test pictures. Files are then scored on the other half."""
 
     @property
     def network(self) -> str:

@@ -15,7 +15,7 @@ from typing import Self
 
 import numpy as np
 
-from bench.learning_fleet import file_of_fleet
+from bench.learning_fleet import model_of_fleet
 from bench.learning_runs import Run
 from bench.learning_site_trials import Site, SiteSet, Trial
 from bitfleet.common.files.writing import write_atomic
@@ -143,12 +143,12 @@ class SiteModels:
             file = self._folder / f"{name}.onnx"
             if not file.exists():
                 devices = [self._pictures.photographs(numbers_N) for numbers_N in labelled.values()]
-                onnx = file_of_fleet(run, devices, self._folder)
-                if onnx is None and run.trains:  # too few pictures to validate on, or to fine-tune
+                made = model_of_fleet(run, devices, self._folder)
+                if made is None and run.trains:  # too few pictures to validate on, or to fine-tune
                     return self._pretrained
-                if onnx is None:
+                if made is None:
                     raise DataError(f"{run.data}: too few pictures to make {run.rungs[0]}")
-                write_atomic(file, onnx)
+                write_atomic(file, made.onnx)
             model = FeatureModel(file)
             self._backbones[name] = Backbone(model, self._codes(model))
         return self._backbones[name]

@@ -42,7 +42,8 @@ from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.training.process import FeaturesRequest
 from bitfleet.protocol.classifier import feature_sums, held_out, ridge
 from bitfleet.protocol.model.feature_layers import roots_of
-from bitfleet.protocol.wire.messages import Answers, Birth
+from bitfleet.protocol.wire.messages import Birth
+from bitfleet.protocol.wire.testing import Answers
 from bitfleet.simulation.local.in_process import compute
 from bitfleet.simulation.local.photo_fleet import found_in
 

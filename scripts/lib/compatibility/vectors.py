@@ -40,6 +40,7 @@ from bitfleet.protocol.wire.messages import (
     ModelOffer,
 )
 from bitfleet.protocol.wire.schema import Blob, Choice, Flag, Int, Kind, Real, Record, Sequence, Text, to_map
+from bitfleet.protocol.wire.testing import Answers, CommonTest, FileTest
 from compatibility import golden
 from compatibility.golden import write_missing
 
@@ -151,6 +152,12 @@ WITH_INSTALLATIONS: Final = replace(
     ),
 )
 PINNED: Final = (replace(_example(Birth), is_pinned=True), replace(_example(ModelOffer), is_pinned=True))
+WITH_TESTS: Final = replace(
+    _example(Birth),
+    test_source="0123456789abcdef",
+    file_test=(FileTest(30, 25, 32, other_classes=1, copies=1, answers=(Answers(0, 0, 25), Answers(1, 0, 5))),),
+    common_test=(CommonTest(30, 24, (0, 1)),),
+)
 
 
 def table(spec: str) -> Vector:
@@ -247,9 +254,8 @@ FILES: Final[Files] = {
     "3-payloads/payloads-7.json": payload_facts,
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
-    "4-messages/messages-21.json": partial(signed_messages, *OF_BACKENDS, WITH_INSTALLATIONS),
-    "4-messages/messages-22.json": partial(signed_messages, *PINNED),
-    "tables/messages-32.json": messages,
+    "4-messages/messages-23.json": partial(signed_messages, *OF_BACKENDS, WITH_INSTALLATIONS, *PINNED, WITH_TESTS),
+    "tables/messages-33.json": messages,
     "tables/headers-9.json": headers,
     "tables/refusals-2.json": refusals,
     "tables/networks/centres.json": centres,

@@ -343,7 +343,7 @@ def run_held_out(data: bytes) -> None:
 def run_score(data: bytes) -> None:
     if (score := outcome(lambda: held_out.decode_score(data))) is not None:
         require_same(held_out.encode_score(score), data, "score round trip")
-    outcome(lambda: held_out.decode_with_score(data))
+    outcome(lambda: held_out.decode_report(data))
 
 
 def score_seeds() -> Iterator[bytes]:

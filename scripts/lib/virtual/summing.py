@@ -15,18 +15,9 @@ from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
 from bitfleet.protocol.classifier.held_out import Score, encode_score
 from bitfleet.protocol.costs.picture_price import BOOKED
 from bitfleet.protocol.model.rungs import parse_rung
-from bitfleet.protocol.wire.messages import (
-    Answers,
-    Birth,
-    HeldBack,
-    Message,
-    ModelOffer,
-    Offer,
-    Stage,
-    StageResult,
-    Telemetry,
-)
+from bitfleet.protocol.wire.messages import Birth, HeldBack, Message, ModelOffer, Offer, Stage, StageResult, Telemetry
 from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, REMEMBERS_FOLDS
+from bitfleet.protocol.wire.testing import Answers
 from virtual.agent import Outgoing, VirtualAgent, update_for
 from virtual.board import KERNELS, PICTURES_PER_DAY, PROCESSOR, READING_MJ, Board
 

@@ -12,7 +12,8 @@ from bitfleet.aggregator.api.queries.audit import accuracy_by_rung, job_events
 from bitfleet.aggregator.api.queries.page import pace_of
 from bitfleet.aggregator.roles import LOCAL
 from bitfleet.aggregator.storage.tables import Model
-from bitfleet.protocol.wire.messages import Answers, Status
+from bitfleet.protocol.wire.messages import Status
+from bitfleet.protocol.wire.testing import Answers
 
 
 def changes(fleet: Fleet, job: str) -> list[str]:

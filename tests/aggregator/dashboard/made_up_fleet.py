@@ -27,7 +27,8 @@ from bitfleet.aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from bitfleet.protocol.wire.messages import Answers, Birth
+from bitfleet.protocol.wire.messages import Birth
+from bitfleet.protocol.wire.testing import Answers
 from bitfleet.simulation.local.in_process import BIRTH
 
 NAMES = [

@@ -520,6 +520,8 @@ def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, server
         Kind.SITE_CLASSES,
         Kind.CAMERA_FOLDER,
         Kind.OFTEN_UNKNOWN,
+        Kind.LOW_CONFIDENCE,
+        Kind.WEAK_SITE,
         Kind.UNUSED_THRESHOLD,
         Kind.HELPER,
         Kind.NO_EXCHANGE,

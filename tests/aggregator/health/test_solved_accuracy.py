@@ -18,7 +18,7 @@ from bitfleet.aggregator.api.control.fleet_commands import accept_fall
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.storage.tables import Export, Model
-from bitfleet.protocol.wire.messages import Answers
+from bitfleet.protocol.wire.testing import Answers
 
 GATED = replace(SOLVED, gate_points=10.0, training_share=0.0)
 

@@ -25,7 +25,8 @@ from bitfleet.aggregator.transport.leaves.peers import Leaf
 from bitfleet.aggregator.transport.leaves.registry import Leaves
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.classifier.held_out import Score
-from bitfleet.protocol.wire.messages import Answers, StageResult, Telemetry
+from bitfleet.protocol.wire.messages import StageResult, Telemetry
+from bitfleet.protocol.wire.testing import Answers
 from bitfleet.simulation.local.in_process import SERVER_KEY
 
 SOLVED = replace(

@@ -14,8 +14,9 @@ from bitfleet.aggregator.scheduler import balance
 from bitfleet.aggregator.storage import stored_devices
 from bitfleet.aggregator.storage.tables import Base, Device, DeviceSums
 from bitfleet.protocol.classifier.held_out import Score, encode_score
-from bitfleet.protocol.wire.messages import Answers, Cost, EnergySource, Status, Telemetry
+from bitfleet.protocol.wire.messages import Cost, EnergySource, Status, Telemetry
 from bitfleet.protocol.wire.spending import BudgetUse, Spending
+from bitfleet.protocol.wire.testing import Answers
 
 pytestmark = pytest.mark.scenario
 

@@ -48,7 +48,6 @@ from bitfleet.protocol.privacy.sealing import HelperKey, Origin, check_boxes, in
 from bitfleet.protocol.wire.membership import Identity
 from bitfleet.protocol.wire.messages import (
     MAX_ANSWERS,
-    Answers,
     Birth,
     Classes,
     Decline,
@@ -63,6 +62,7 @@ from bitfleet.protocol.wire.messages import (
 from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, to_map
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 from bitfleet.protocol.wire.tasks import PINS
+from bitfleet.protocol.wire.testing import Answers
 
 BACKBONE = sha256(b"layers").digest()
 FLEET = ("flowers", "fruit", "birds")

@@ -55,4 +55,4 @@ def test_a_strange_view_is_unknown_until_it_has_a_label(tmp_path: Path) -> None:
         assert watcher.answers[""].seen == expected
     page = views.accuracy(None, None, Counter(), str, learner.recent_answers(""))
     assert "Of the last 2 frames, 0% were unsure and 50% unknown" in page
-    assert [learner.take_answer_counts() for _ in range(2)] == [(2, 1), (0, 0)]
+    assert [learner.take_answer_counts()[:2] for _ in range(2)] == [(2, 1), (0, 0)]

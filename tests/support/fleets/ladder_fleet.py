@@ -22,8 +22,10 @@ from bitfleet.protocol.model import rungs
 from bitfleet.protocol.model.method import STORED, TUNE
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status, Telemetry
+from bitfleet.protocol.wire.schema import pack
 from bitfleet.protocol.wire.spending import BudgetUse
 from bitfleet.protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, PINS, REMEMBERS_FOLDS, SHARED
+from bitfleet.protocol.wire.testing import CommonTest, ScoreReport
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""
@@ -37,6 +39,7 @@ class Ladder:
 
     `loss_of` gives the loss that a device reports for an offer of training, and `reported` its manifest's other fields.
     `validation_accuracy` gives that of a score's manifest, by its pictures right, and `grouping` follows each score.
+    `tested` is like `right`, for the test pictures of the devices that have any. `tested_by` overrides it by device.
     """
 
     fleet: Fleet
@@ -48,6 +51,9 @@ class Ladder:
     reported: dict[str, float] = field(default_factory=dict)
     validation_accuracy: dict[int, float] = field(default_factory=dict)
     grouping: bytes = b""
+    twin_share: float = 0.0
+    tested: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    tested_by: dict[str, dict[str, tuple[int, ...]]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, open_fleet: Opener, right: dict[str, tuple[int, ...]], names: str = "a", **job) -> "Ladder":
@@ -135,6 +141,8 @@ class Ladder:
                 device.samples, right, device.samples // 4, 2 * (device.samples // 4) * right / device.samples
             )
             payload = encode_score(score) + self.grouping
+            if self.twin_share or offer.test_source:
+                payload = self._report(device.name, offer, row, payload)
             device.upload(offer, payload, loss=0.0, accuracy=self.validation_accuracy.get(right, 0.0))
             receipt = device.receipt()
         elif offer.epochs:
@@ -152,8 +160,14 @@ class Ladder:
         device.inbox += training
         assert receipt.outcome == "accepted" or (offer.background and receipt.refusal == "late"), receipt
 
-    def percent_right(self, row: Model) -> int:
-        percents = self.right[row.rung]
+    def _report(self, name: str, offer: Offer, row: Model, score: bytes) -> bytes:
+        tests = ()
+        if offer.test_source:
+            tests = (CommonTest(100, self.percent_right(row, self.tested_by.get(name, self.tested)), (0, 1)),)
+        return pack(ScoreReport(score, self.twin_share, offer.test_source, tests))
+
+    def percent_right(self, row: Model, right: dict[str, tuple[int, ...]] | None = None) -> int:
+        percents = (right or self.right)[row.rung]
         begun = [each for each in self.fleet.rows(Round) if each.number in row.trained_in]
         trainings = sum(not each.terms.get("rounds_done") for each in begun)
         return percents[min(max(trainings, bool(row.trained)), len(percents) - 1)]

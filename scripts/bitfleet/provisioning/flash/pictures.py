@@ -18,6 +18,7 @@ from bitfleet.datasets.load import open_source
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.datasets.source import StoredArray, StoredFiles
 from bitfleet.datasets.source_layout import unlabelled_files
+from bitfleet.datasets.test_split import open_tests, state_of_tests
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash import FlashError
@@ -40,9 +41,10 @@ class _Reading:
     labels: Mapping[Path, str]
     unlabelled: frozenset[Path]
     warnings: int = 0
+    tests: frozenset[tuple[Path, str]] = frozenset()
 
     def has_pictures_of(self, other: "_Reading") -> bool:
-        return (self.labels, self.unlabelled) == (other.labels, other.unlabelled)
+        return (self.labels, self.unlabelled, self.tests) == (other.labels, other.unlabelled, other.tests)
 
 
 class _Links:
@@ -63,7 +65,9 @@ class _Links:
         labelled = zip(source.pictures.paths, source.labels_N, strict=True)
         labels = {path: source.class_names[label] for path, label in labelled if self._is_picture(path)}
         unlabelled = frozenset(filter(self._is_picture, unlabelled_files(self._folder)))
-        return _Reading(labels, unlabelled, len(source.left_out))
+        tested = zip(*open_tests(self._folder, state_of_tests(self._folder, source)), strict=True)
+        tests = frozenset((path, name) for path, name in tested if self._is_picture(path))
+        return _Reading(labels, unlabelled, len(source.left_out), tests)
 
     def remove_unneeded(self, groups: Sequence[Sequence[Path]], is_good: Callable[[_Reading], bool]) -> None:
         """Remove all groups at once, or else search each half for those without which the reading `is_good`."""
@@ -89,13 +93,14 @@ class _Links:
 def _needed_files(folder: Path, names: Sequence[str]) -> list[str]:
     """Return the `names` below a folder that give an agent the same pictures and labels as all of them do.
 
-    Pictures that it does not learn from stay only if it would warn of their absence. Raises DataError.
+    Pictures that it does not use stay only if it would warn of their absence. Raises DataError.
     """
     with temporary_folder() as scratch:
         targets = {scratch / name: folder.absolute() / name for name in names}
         links = _Links(scratch, targets)
         wanted = links.read()
-        others = [link for link in targets if link not in wanted.labels and link not in wanted.unlabelled]
+        needed = {*wanted.labels, *wanted.unlabelled, *(path for path, _ in wanted.tests)}
+        others = [link for link in targets if link not in needed]
         documents = [link for link in others if not _has_picture_suffix(link)]
         links.remove_unneeded(_grouped(documents, attrgetter("suffix")), wanted.has_pictures_of)
         links.remove_unneeded([[link] for link in documents if link.is_symlink()], wanted.has_pictures_of)
@@ -108,7 +113,7 @@ def _needed_files(folder: Path, names: Sequence[str]) -> list[str]:
 
 
 def _grouped(paths: Iterable[Path], key: Callable[[Path], object]) -> list[list[Path]]:
-    """Each trial reads the whole folder, and there may be thousands of sidecar files or test pictures."""
+    """Each trial reads the whole folder, and there may be thousands of sidecar files or unused pictures."""
     groups = defaultdict[object, list[Path]](list)
     for path in paths:
         groups[key(path)].append(path)

@@ -24,9 +24,10 @@ from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.class_names import sendable
 from bitfleet.protocol.classifier.gain import stages_in
 from bitfleet.protocol.model.architecture import Tensors
-from bitfleet.protocol.wire.messages import Answers, Birth, Offer
+from bitfleet.protocol.wire.messages import Birth, Offer
 from bitfleet.protocol.wire.schema import MAX_MAP_BYTES
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of, update_architecture
+from bitfleet.protocol.wire.testing import Answers
 from bitfleet.simulation.local.in_process import Aggregator, answer, compute, key_of
 
 DEFAULT_NAME: Final = "local"

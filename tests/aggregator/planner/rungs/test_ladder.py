@@ -27,7 +27,8 @@ from bitfleet.aggregator.storage.tables import Model
 from bitfleet.common.progress import ignore
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.classifier.confidence import file_without_centres
-from bitfleet.protocol.wire.messages import Answers, Backend, Cost, EnergySource, Offer, Telemetry
+from bitfleet.protocol.wire.messages import Backend, Cost, EnergySource, Offer, Telemetry
+from bitfleet.protocol.wire.testing import Answers
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
 
@@ -82,7 +83,7 @@ def test_a_rung_that_guesses_is_not_offered_and_explain_names_the_precision(ladd
 
 
 @pytest.mark.scenario
-@pytest.mark.parametrize(("right", "winner"), [(97, "W4A4"), (93, "W4A4"), (91, "W8A8")])
+@pytest.mark.parametrize(("right", "winner"), [(97, "W4A4"), (93, "W8A8"), (91, "W8A8")])
 def test_a_device_on_mains_runs_the_rung_that_measures_best(ladder: Ladder, right: int, winner: str) -> None:
     ladder.right["W4A4"] = right, right
     ladder.budget("a", 60)
@@ -109,11 +110,14 @@ def test_no_device_moves_while_harder_pictures_lower_one_rung_after_another(ladd
     assert "34 points below the best rung" in explained(ladder, "a")
 
 
-@pytest.mark.parametrize(("validation_lead", "ranked"), [(0.1, 0.7), (-0.1, 0.64)])
-def test_a_small_lead_must_hold_on_the_same_pictures(validation_lead: float, ranked: float) -> None:
-    top = RungStatus(Rating(1, "W8A8", 0.64, 300))
-    lower = RungStatus(Rating(2, "W4A4", 0.7, 75), validation_lead=validation_lead)
-    assert credited_accuracies({"W8A8": top, "W4A4": lower})["W4A4"] == ranked
+@pytest.mark.parametrize(
+    ("higher", "accuracy", "is_weak", "ranked"),
+    [("W8A8", 0.7, False, 0.64), ("W8A8", 0.9, False, 0.9), ("W8A8", 0.9, True, 0.64), ("W1A4", 0.9, True, 0.9)],
+)
+def test_fewer_bits_or_pixels_need_a_clear_lead_on_new_pictures(higher, accuracy, is_weak, ranked) -> None:
+    above = RungStatus(Rating(1, higher, 0.64, 300))
+    lower = RungStatus(Rating(2, "W4A4@64", accuracy, 75), has_weak_evidence=is_weak)
+    assert credited_accuracies({higher: above, "W4A4@64": lower})["W4A4@64"] == ranked
 
 
 @pytest.mark.scenario
