@@ -75,7 +75,7 @@ def _may_stay(own: RungStatus, top: RungStatus) -> bool:
 
 
 def credited_accuracies(found: Mapping[str, RungStatus]) -> dict[str, float]:
-    """Return the accuracy by which measured rungs are ranked. A lower one counts as better only by a clear lead."""
+    """Return the accuracy by which measured rungs are ranked. Fewer bits or pixels win only by a proven lead."""
     higher = dict[str, Rating]()
     accuracies = dict[str, float]()
     for name, each in sorted(found.items(), key=lambda item: not item[1].leads):
@@ -83,7 +83,9 @@ def credited_accuracies(found: Mapping[str, RungStatus]) -> dict[str, float]:
             continue
         accuracies[name] = own.accuracy
         for other, rating in higher.items():
-            if not Drop(own, rating).exceeds(0) or (each.has_weak_evidence and is_reduced(name, other)):
+            lead = Drop(own, rating)
+            is_proven = lead.exceeds(0) and not each.has_weak_evidence
+            if not (is_proven if is_reduced(name, other) else lead.points >= LEAD_POINTS):
                 accuracies[name] = min(accuracies[name], accuracies[other])
         if not each.blocked_reason:
             higher[name] = own

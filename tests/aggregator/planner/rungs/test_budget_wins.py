@@ -72,7 +72,7 @@ def alarms(ladder: Ladder) -> list[Problem]:
 @pytest.mark.parametrize("seed", range(8))
 def test_properties_of_random_ladders_costs_and_budgets(open_fleet: Opener, seed: int) -> None:
     rng = random.Random(seed)
-    percents = (rng.choice([80, 96]), *rng.sample([GUESSING - 4, GUESSING, 62, 72, 88], 2))
+    percents = (rng.choice([73, 96]), *rng.sample([GUESSING - 4, GUESSING, 62, 72, 88], 2))  # any lead is clear
     is_older = seed % 4 == 3
     ladder = make_rungs(open_ladder(open_fleet, percents, is_older=is_older))
     useful = {rung: percent for rung, percent in zip(ENERGY_MJ, percents, strict=True) if percent > GUESSING}
