@@ -91,6 +91,7 @@ class DeviceTest(BaseModel):
     other_classes: int = Field(description="left out, because the model does not have their classes")
     copies: int = Field(description="left out, because they are training pictures too")
     unreadable: int
+    has_one_class: bool = Field(description="whether all that count are of one class")
     classes: list[ClassTest] = Field(description="empty in lists of devices")
 
     @property
@@ -109,23 +110,27 @@ class DeviceTest(BaseModel):
 
     @property
     def figure(self) -> str:
-        return self._record.figure if self._record else "no usable picture"
+        if self._record is None:
+            return "no usable picture"
+        return self._record.figure + (", one class" if self.has_one_class else "")
 
     @property
     def text(self) -> str:
-        return f"{self.figure} on its {plural(self.pictures, 'test picture')}"
+        if self._record is None:
+            return "not known on this device, which has no usable test picture"
+        return f"{self._record.figure} on its {plural(self.pictures, 'test picture')}"
 
     @computed_field(description="sentences on the pictures and classes that were not tested")  # type: ignore[prop-decorator]
     @property
     def notes(self) -> list[str]:
         counts = {
             "of classes that the model does not have": self.other_classes,
-            "that the device also learns from": self.copies,
+            "with a copy among the training pictures": self.copies,
             "that cannot be read": self.unreadable,
             "beyond the sample": self.available - self.pictures - self.other_classes - self.copies - self.unreadable,
         }
         notes = [f"Left out: {plural(count, 'test picture')} {why}." for why, count in counts.items() if count > 0]
-        if sum(bool(each.pictures) for each in self.classes) == 1:
+        if self.has_one_class:
             notes.append("All test pictures are of one class, so the figure says nothing about the others.")
         return notes
 

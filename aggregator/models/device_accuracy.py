@@ -24,6 +24,7 @@ def own_test(device: Device, name_of: Callable[[int], str] | None = None) -> Dev
         other_classes=reported.other_classes,
         copies=reported.copies,
         unreadable=reported.unreadable,
+        has_one_class=len({each.label for each in reported.answers}) == 1,
         classes=_by_class(reported, name_of) if name_of else [],
     )
 
@@ -56,7 +57,8 @@ def accuracy_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> float | 
 
 def describe_accuracy_on(device: Device, row: Model, of_fleet: ModelAccuracy | None) -> str:
     """Say what is known of the accuracy on a device, and give the fleet's. Empty if neither is measured."""
-    if (tested := own_test(device)) and tested.pictures:
+    tested = own_test(device)
+    if tested and (tested.pictures or not device.info_or_blank.samples):
         if of_fleet is None or of_fleet.has_small_classes:
             return tested.text
         return f"{tested.text}; the fleet's is {of_fleet.text}"

@@ -74,7 +74,7 @@ class Scan:
         is_update: whether only the pictures that had changed were looked at.
         vanished: the classes that the device had, and whose pictures are still there.
         levels: the pictures' scale of brightness, as in `Birth`; None if there are no pictures.
-        test_source: as in `Birth`.
+        test_source: as in `Birth`. Without one, `why_untested` may explain it.
     """
 
     state: bytes = b""
@@ -90,6 +90,7 @@ class Scan:
     vanished: tuple[str, ...] = ()
     levels: str | None = None
     test_source: str = ""
+    why_untested: str = ""
 
 
 def withdraw(journal: Journal) -> None:
@@ -197,7 +198,7 @@ class OwnPictures:
         folder = _identity(config.data)
         from bitfleet.datasets.source import ScannedFiles, StoredFiles  # noqa: PLC0415
         from bitfleet.datasets.source_levels import files_of  # noqa: PLC0415
-        from bitfleet.datasets.test_split import open_training, state_of_tests  # noqa: PLC0415
+        from bitfleet.datasets.test_split import open_training, state_of_tests, why_untested  # noqa: PLC0415
         from bitfleet.edge.agent.listing import Listing, known_classes, vanished_classes  # noqa: PLC0415 (Pillow)
 
         listing = None
@@ -224,6 +225,7 @@ class OwnPictures:
                         failed = source.pictures.failed
                         listing = Listing(source, {source.pictures.name_of(at): failed[at] for at in failed})
             found = replace(found, vanished=vanished_classes(source, record), test_source=test_source)
+            found = replace(found, why_untested="" if test_source else why_untested(source))
             if self.input_shape and isinstance(source.pictures, StoredFiles):
                 self._time_reading(source.pictures.paths, state, self.input_shape)
         except (DataError, OSError) as error:
@@ -346,6 +348,8 @@ class OwnPictures:
         for line in found.overview:
             if line not in last.overview:
                 log.info("device %s: %s", device, line)
+        if found.why_untested and found.why_untested != last.why_untested:
+            log.warning("device %s: %s", device, found.why_untested)
         for reason in found.skipped:
             if reason not in last.skipped:
                 log.warning("device %s: left out of training: %s", device, reason)

@@ -56,12 +56,16 @@ def test_each_device_states_what_its_own_file_gets(tmp_path: Path) -> None:
         assert f"yard has {result_on('yard')['accuracy']:.0%} accuracy on its test pictures" in status
         explanation = command(fleet, "explain", "door")
         assert "on its 24 test pictures" in explanation
-        assert "Left out: 1 test picture that the device also learns from." in explanation
+        assert "Left out: 1 test picture with a copy among the training pictures." in explanation
 
+        version = fleet.newest()["version"]
         shutil.rmtree(yard / "person")
+        shutil.rmtree(door / "parcel")
+        fleet.wait(lambda: result_on("door").get("other_classes") == 0, "the class is gone")
         fleet.wait(lambda: result_on("yard").get("pictures") == 12, "the smaller folder is tested")
         assert "of one class" in result_on("yard")["notes"][-1]
         assert fleet.api.get("/api/v1/devices/yard")["samples"] == 0
+        assert fleet.newest()["version"] == version
 
         rows = infer(door / "flower", "--state", fleet.folder / "door")[:-1]
         fleet.wait(lambda: fleet.api.get("/api/v1/devices/door")["confidence"], "the confidence has arrived")

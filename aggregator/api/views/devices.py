@@ -192,6 +192,7 @@ def device_table(devices: Sequence[DeviceView]) -> Table[DeviceView]:
         Column("model", _version, is_number=True),
         Column("pin", lambda row: pin_cell(row.pin)),
         Column("pictures", lambda row: str(row.samples), is_number=True),
+        Column("tested here", lambda row: row.test.figure if row.test else ""),
         Column("budget J/day", _budget_cell, is_number=True),
         Column("group", lambda row: row.group),
         Column("last update", lambda row: Time(row.last_update_at)),

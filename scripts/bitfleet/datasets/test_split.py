@@ -8,7 +8,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from bitfleet.datasets.class_folders import TESTING, KnownClasses, part_of
+from bitfleet.datasets.class_folders import TESTING, KnownClasses, part_of, pictures_of, visible_subfolders
 from bitfleet.datasets.dataset import DataError, NoLabels
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import LabelledPictures, StoredFiles
@@ -16,6 +16,7 @@ from bitfleet.datasets.source import LabelledPictures, StoredFiles
 STATE_CHARACTERS: Final = 16
 READ_BYTES: Final = 4096
 """From the middle of a file. Its ends may be the same in all pictures of a camera."""
+NEEDS_CLASSES: Final = "test pictures need a folder for each class, inside this one"
 
 
 def open_training(source: Path, known: KnownClasses = ()) -> LabelledPictures:
@@ -23,6 +24,12 @@ def open_training(source: Path, known: KnownClasses = ()) -> LabelledPictures:
     found = open_source(source, known=known)
     if _is_test_folder(found):
         raise NoLabels(f"{source}: has only test pictures, which are never learned from")
+    if (
+        len(found.class_names) == 1
+        and found.class_names[0].lower() in TESTING
+        and found.class_names[0] not in (known or ())
+    ):
+        raise NoLabels(f"{source / found.class_names[0]}: {NEEDS_CLASSES}")
     return found
 
 
@@ -44,6 +51,16 @@ def state_of_tests(source: Path, training: LabelledPictures | None) -> str:
         learned = training.pictures.paths if training and isinstance(training.pictures, StoredFiles) else ()
         if set(found.pictures.paths).isdisjoint(learned):
             return _state(found)
+    return ""
+
+
+def why_untested(training: LabelledPictures) -> str:
+    """Explain a folder `test` in a source that has no test pictures. Empty if there is none."""
+    for folder in visible_subfolders(training.source):
+        if folder.name in training.class_names and folder.name.lower() in TESTING:
+            return f"{folder} is learned as a class; {NEEDS_CLASSES}"
+        if folder.name.lower() in TESTING and any(pictures_of(folder)):
+            return f"{folder} is not used; {NEEDS_CLASSES}"
     return ""
 
 

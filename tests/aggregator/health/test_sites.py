@@ -53,7 +53,7 @@ def test_a_low_confidence_is_a_problem_until_the_site_has_new_labels(ladder: Lad
 def test_a_site_without_labels_is_named_sooner(ladder: Ladder) -> None:
     ladder.fleet.devices["a"].say_birth(samples=0)
     for name in "ab":
-        report(ladder, name, 100, 80.0)
+        report(ladder, name, 100, 78.0)
     assert problems(ladder.fleet)[Kind.LOW_CONFIDENCE].devices == ("a",)
 
 
@@ -77,6 +77,10 @@ def test_a_site_far_below_the_fleet_is_named_and_impossible_counts_are_ignored(l
     assert detail(ladder, "a").accuracy.startswith("50% (42 to 58) on its 100 test pictures; the fleet's is 90%")
     by_class = [(each.name, each.precision, each.recall) for each in detail(ladder, "a").test.classes]
     assert by_class == [("ant", 0.5, 1.0), ("bee", None, 0.0)]
+
+    ladder.fleet.devices["a"].say_birth(file_test=(replace(result, answers=(Answers(0, 0, 50), Answers(0, 1, 50))),))
+    assert detail(ladder, "a").test.figure == "50% (42 to 58), one class"
+    assert Kind.WEAK_SITE not in problems(ladder.fleet)
 
     ladder.fleet.devices["a"].say_birth(file_test=(replace(result, right=99),))
     assert detail(ladder, "a").test.classes == []
