@@ -32,7 +32,10 @@ SOURCES: dict[str, tuple[Files, Files]] = {
     "a table": (FLAT | {"labels.csv": TABLE}, {"images/family.png": None}),
     "a table that repeats the folders": (FOLDERS, {"labels.csv": "file,label\ncat/a.png,cat\ndog/c.png,dog\n"}),
     "a class list": (FLAT | {"train.txt": "a.png 0\nb.png 1\nc.png 1\n", "obj.names": "cat\ndog\n"}, {}),
-    "split folders": ({f"train/{name}": None for name in FOLDERS}, {"test/cat/e.png": None, "test/dog/f.png": None}),
+    "split folders": (
+        {f"train/{name}": None for name in FOLDERS} | {"test/cat/e.png": None, "test/dog/f.png": None},
+        {"val/cat/g.png": None},
+    ),
     "a list of test pictures": (FOLDERS | {"test.txt": "dog/d.png\n"}, {}),
     "a table that would miss its test pictures": (
         FLAT | {"labels.csv": "file,label,split\na.png,cat,train\nb.png,dog,train\nc.png,dog,test\n"},
