@@ -17,7 +17,7 @@ CEILINGS: Final = {
     "edge": 30_800,
     "export": 5_900,
     "protocol": 10_200,
-    "scripts/bitfleet": 18_450,
+    "scripts/bitfleet": 18_500,
     "scripts/lib": 21_250,
 }
 _NOT_CODE: Final = frozenset(
