@@ -60,6 +60,14 @@ static const struct field FRAME_COST = {.kind = MAP, .of = FRAME_COST_FIELDS};
 static const struct field INSTALLED_FIELDS[] = {
     {0}, {INTEGER_IN(1, POWER(40))}, {SECONDS}, {TEXT_TO(16)}, {ROUND}, {TEXT_TO(16)}, {DIGEST}, {DIGEST}, {0}};
 static const struct field INSTALLED = {.kind = MAP, .of = INSTALLED_FIELDS};
+static const struct field FILE_TEST_FIELDS[] = {
+    {0}, {INTEGER_IN(0, 1000)}, {INTEGER_IN(0, 1000)}, {COUNT}, {COUNT, LATER}, {COUNT, LATER}, {COUNT, LATER},
+    {LIST_TO(1000, &ANSWERS), LATER}, {0}};
+static const struct field FILE_TEST = {.kind = MAP, .of = FILE_TEST_FIELDS};
+static const struct field LABEL = {INTEGER_IN(0, 9999)};
+static const struct field COMMON_TEST_FIELDS[] = {
+    {0}, {INTEGER_IN(1, 200)}, {INTEGER_IN(0, 200)}, {LIST_TO(200, &LABEL)}, {0}};
+static const struct field COMMON_TEST = {.kind = MAP, .of = COMMON_TEST_FIELDS};
 
 /* A field's index is its key. */
 static const struct field STATE_FIELDS[] = {{0}, {ONE_OF(STATUSES)}, {COUNT}, {0}};
@@ -120,6 +128,9 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_LEVELS] = {TEXT_TO(32), LATER},
     [BIRTH_INSTALLATIONS] = {LIST_TO(10, &INSTALLED), LATER},
     [BIRTH_IS_PINNED] = {A_FLAG, LATER},
+    [BIRTH_TEST_SOURCE] = {TEXT_TO(16), LATER},
+    [BIRTH_FILE_TEST] = {LIST_TO(1, &FILE_TEST), LATER},
+    [BIRTH_COMMON_TEST] = {LIST_TO(1, &COMMON_TEST), LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {
@@ -131,7 +142,8 @@ static const struct field TELEMETRY_FIELDS[] = {
     {0},     {TEXT_TO(24)},   {TEXT_TO(32)},         {NUMBER_TO(1)},        {COUNT},          {COUNT},
     {ROUND}, {NUMBER_TO(1e9)}, {TEXT_TO(400), LATER}, {TEXT_TO(400), LATER}, {SECONDS, LATER}, {COUNT, LATER},
     {.kind = MAP, .of = SPENDING_FIELDS, LATER}, {A_FLAG, LATER}, {INTEGER_IN(0, 100), LATER}, {A_FLAG, LATER},
-    {.kind = MAP, .of = BUDGET_USE_FIELDS, LATER}, {COUNT, LATER}, {COUNT, LATER}, {0}};
+    {.kind = MAP, .of = BUDGET_USE_FIELDS, LATER}, {COUNT, LATER}, {COUNT, LATER}, {COUNT, LATER},
+    {NUMBER_TO(POWER(40)), LATER}, {0}};
 static const struct field SERVER_STATE_FIELDS[] = {{0}, {A_FLAG}, {TEXT_TO(64)}, {SECONDS, LATER}, {0}};
 static const struct field ROUND_STATE_FIELDS[] = {{0}, {ROUND}, {TEXT_TO(16)}, {ROUND}, {TEXT_TO(64), LATER}, {0}};
 static const struct field OFFER_FIELDS[] = {
@@ -180,6 +192,8 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_PLAIN_SOURCE] = {DIGEST, LATER},
     [OFFER_FOLDS] = {INTEGER_IN(0, 8), LATER},
     [OFFER_STORED_SUMS] = {LIST_TO(1, &STORED_SUMS), LATER},
+    [OFFER_WANTS_REPORT] = {A_FLAG, LATER},
+    [OFFER_TEST_SOURCE] = {TEXT_TO(16), LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {

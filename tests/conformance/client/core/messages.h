@@ -1,8 +1,8 @@
-/* The message definitions: tests/conformance/v1/tables/messages-31.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-33.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 57 }; /* one more than the largest key */
+enum { KEYS = 60 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -101,7 +101,10 @@ enum {
     BIRTH_FRAME_COSTS,
     BIRTH_LEVELS,
     BIRTH_INSTALLATIONS,
-    BIRTH_IS_PINNED
+    BIRTH_IS_PINNED,
+    BIRTH_TEST_SOURCE,
+    BIRTH_FILE_TEST,
+    BIRTH_COMMON_TEST
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
@@ -149,7 +152,9 @@ enum {
     OFFER_PROBES,
     OFFER_PLAIN_SOURCE,
     OFFER_FOLDS,
-    OFFER_STORED_SUMS
+    OFFER_STORED_SUMS,
+    OFFER_WANTS_REPORT,
+    OFFER_TEST_SOURCE
 };
 enum { DECLINE_TASK = 1, DECLINE_REASON, DECLINE_DETAIL, DECLINE_RETRY_AFTER_S, DECLINE_DEVICES };
 enum {
