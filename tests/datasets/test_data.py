@@ -315,7 +315,8 @@ def test_calibration_decodes_only_pictures_that_it_looks_at(tmp_path: Path, monk
     write_folder(tmp_path)
     decoded = []
     monkeypatch.setattr(
-        "bitfleet.datasets.source.read_picture", lambda path, *more: decoded.append(path) or read_picture(path, *more)
+        "bitfleet.datasets.source.read_picture",
+        lambda path, *more, **named: decoded.append(path) or read_picture(path, *more, **named),
     )
     monkeypatch.setattr("bitfleet.export.calibration.calibrate.PICTURES", 20)
     pictures_NCHW = calibration_pictures(tmp_path, networks.parse("cnn4:width=0.25,input=1x32x32,classes=10"))
@@ -331,7 +332,8 @@ def test_decoded_pictures_are_cached_until_a_file_changes(tmp_path: Path, monkey
     decoded = []
     monkeypatch.setattr("bitfleet.edge.training.remembered_pictures.WORTH_S", -1)
     monkeypatch.setattr(
-        "bitfleet.datasets.source.read_picture", lambda path, *more: decoded.append(path) or read_picture(path, *more)
+        "bitfleet.datasets.source.read_picture",
+        lambda path, *more, **named: decoded.append(path) or read_picture(path, *more, **named),
     )
 
     def read() -> tuple[Dataset, int]:

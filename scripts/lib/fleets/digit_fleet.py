@@ -34,6 +34,7 @@ JOB: Final = {
     "training_passes": 3600,
     "batch": 16,
     "learning_rate": 0.05,
+    "required_gain": -1,  # all digits are similar pictures, on which a small gain would not be released
 }
 
 

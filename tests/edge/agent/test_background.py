@@ -297,7 +297,7 @@ def test_models_arrive_while_a_share_hangs(scene: Scene, monkeypatch: pytest.Mon
     with scene.device.running(scene.config), scene.holding(PICTURE):
         before = aggregator.wait_for(Birth, lambda birth: birth.samples and not birth.faults)
         monkeypatch.setattr(
-            "bitfleet.edge.agent.pictures.open_source",
+            "bitfleet.datasets.test_split.open_source",
             lambda data, **more: responds.wait() and open_source(data, **more),
         )
         birth = aggregator.wait_for(Birth, lambda birth: birth.faults)

@@ -74,7 +74,11 @@ def watcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Watcher
 def test_pictures_in_a_new_class_are_announced_and_only_they_are_decoded(watcher: Watcher, monkeypatch) -> None:
     decoded = set()
     read_picture = source.read_picture
-    monkeypatch.setattr(source, "read_picture", lambda path, *rest: decoded.add(path.name) or read_picture(path, *rest))
+    monkeypatch.setattr(
+        source,
+        "read_picture",
+        lambda path, *rest, **named: decoded.add(path.name) or read_picture(path, *rest, **named),
+    )
     (watcher.data / "dog").mkdir()
     for count in (2, 3):
         shutil.copy(watcher.picture, watcher.data / "dog" / f"{count}.png")
