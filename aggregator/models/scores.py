@@ -153,8 +153,13 @@ def are_on_similar(scores: Scores) -> bool:
     """Whether hardly any validation pictures are of other days or objects. False if the devices do not say."""
     if not scores or any(each.grouping is None for each in scores.values()):
         return False
-    grouped = {name: each for name, each in scores.items() if each.grouping and each.grouping.held_back in APPLIES_TO}
-    return total(grouped).held_back < GROUPED_SHARE * total(scores).held_back
+    return count_grouped(scores) < GROUPED_SHARE * total(scores).held_back
+
+
+def count_grouped(scores: Scores) -> int:
+    """Count the validation pictures that are of other days or objects than the training pictures."""
+    grouped = (each for each in scores.values() if each.grouping and each.grouping.held_back in APPLIES_TO)
+    return sum(each.score.held_back for each in grouped)
 
 
 def _has_validation(scores: Scores) -> bool:

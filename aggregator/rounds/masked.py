@@ -14,7 +14,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
-import msgpack
 from sqlalchemy import select, update
 
 from bitfleet.aggregator.context import FleetContext, JobContext
@@ -34,7 +33,7 @@ from bitfleet.protocol.privacy.masked_payloads import terms_of, terms_of_sums
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum
 from bitfleet.protocol.privacy.sealing import DeviceSet, Member
 from bitfleet.protocol.wire.messages import Helper, MaskRequest, Status
-from bitfleet.protocol.wire.schema import to_map
+from bitfleet.protocol.wire.schema import pack
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of
 
 USUAL_S: Final = 60.0
@@ -86,7 +85,7 @@ class Masking:
             offer = replace(offer_of(task), helpers=self.helpers, round_id=self.round_id)
             if kind_of(offer) is TaskKind.VOTE:  # feature sums have a fixed lane width
                 offer = replace(offer, lane_bits=self.lane_bits)
-            task.offer = msgpack.packb(to_map(offer))
+            task.offer = pack(offer)
 
     def lanes(self, job: Job) -> Lanes:
         """The layout of what devices send."""

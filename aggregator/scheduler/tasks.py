@@ -8,7 +8,6 @@ from hashlib import sha256
 from itertools import takewhile
 from typing import Any, Final, Self
 
-import msgpack
 import numpy as np
 from sqlalchemy import ColumnElement, Select, bindparam, func, select
 
@@ -49,7 +48,7 @@ from bitfleet.protocol.stored import from_stored
 from bitfleet.protocol.wire import messages
 from bitfleet.protocol.wire.chunks import MAX_BROADCAST_BYTES
 from bitfleet.protocol.wire.messages import DeclineReason, Offer, Outcome, Receipt
-from bitfleet.protocol.wire.schema import from_map, to_map, unpack_map
+from bitfleet.protocol.wire.schema import pack, unpack
 from bitfleet.protocol.wire.tasks import TaskKind, kind_of
 
 PUT_OFF: Final = f"{DeclineReason.THROTTLED}: "
@@ -98,7 +97,7 @@ def mean_loss(session: JobSession, number: int) -> float:
 
 
 def offer_of(task: Task) -> Offer:
-    return from_map(Offer, unpack_map(task.offer))
+    return unpack(Offer, task.offer)
 
 
 def at_work(session: JobSession, job: Job, number: int) -> set[str]:
@@ -278,7 +277,7 @@ def _task(device: Device, offer: Offer) -> Task:
         base=offer.base.hex(),
         nonce=offer.nonce,
         source=device.info_or_blank.source,
-        offer=msgpack.packb(to_map(offer)),
+        offer=pack(offer),
     )
 
 

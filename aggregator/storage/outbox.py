@@ -10,13 +10,12 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
-import msgpack
 from sqlalchemy import bindparam, delete, exists, insert, select
 from sqlalchemy.orm import Session
 
 from bitfleet.aggregator.storage.tables import Outgoing
 from bitfleet.protocol.wire.messages import NUMBERS, TYPES, Message
-from bitfleet.protocol.wire.schema import from_map, to_map, unpack_map
+from bitfleet.protocol.wire.schema import pack, unpack
 
 POSTED: Final = "posted"
 """Key of a session's list of posted rows, which saves the sender a query."""
@@ -58,7 +57,7 @@ def post(
         "job": session.info["job"],
         "topic": topic,
         "message_type": NUMBERS[type(message)],
-        "body": msgpack.packb(to_map(message)),
+        "body": pack(message),
         "retain": retain,
         "expires_at": expires_at,
         "round": round,
@@ -72,7 +71,7 @@ def post(
 
 def post_many(session: Session, messages: Mapping[str, Message], *, round: int | None = None) -> None:  # noqa: A002
     """Post one message per topic in bulk. Equal messages are encoded only once."""
-    bodies = {message: msgpack.packb(to_map(message)) for message in set(messages.values())}
+    bodies = {message: pack(message) for message in set(messages.values())}
     common = {"job": session.info["job"], "retain": False, "expires_at": None, "round": round}
     rows = [
         {"topic": topic, "message_type": NUMBERS[type(message)], "body": bodies[message], **common}
@@ -94,7 +93,7 @@ def message_of(row: Outgoing) -> Message:
 
 @lru_cache(maxsize=8)  # a version's offers are mostly equal
 def _decoded(message_type: int, body: bytes) -> Message:
-    message: Message = from_map(TYPES[message_type], unpack_map(body))
+    message: Message = unpack(TYPES[message_type], body)
     return message
 
 

@@ -2,6 +2,7 @@
 
 import os
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import asdict, replace
 from itertools import starmap
 from typing import Any
@@ -122,10 +123,10 @@ def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) 
     )
     birth = _with_installations(birth, runtime.installations.since(reported), packet_bytes)
     whole = replace(birth, frame_costs=price.frame_costs)
-    birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
+    birth = _first_that_fits([whole], birth, packet_bytes)
     if record.backends and parts.backends.has_options:
         whole = replace(birth, backends=record.backends, backend=str(choice))
-        birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
+        birth = _first_that_fits([whole], birth, packet_bytes)
     if config.helpers:  # with secure aggregation, class sizes must never be sent unmasked
         return birth
     birth = _with_file_test(birth, current_result(record, runtime), packet_bytes)
@@ -133,14 +134,14 @@ def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) 
     if judgement is None or judgement.answers is None or judgement.model != runtime.digest.hex():
         return birth
     whole = replace(birth, stages=record.stages, held_back=record.held_back)
-    birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
+    birth = _first_that_fits([whole], birth, packet_bytes)
     if not judgement.answers:
         return birth
     if (record.scored_source, record.scored_tests) == (record.source, record.test_source):
         whole = replace(birth, score=bytes.fromhex(record.score), validation_accuracy=record.validation_accuracy)
         if record.common_test:
             whole = replace(whole, common_test=(unpack(CommonTest, bytes.fromhex(record.common_test)),))
-        birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
+        birth = _first_that_fits([whole], birth, packet_bytes)
     answers = fitting(tuple(starmap(Answers, judgement.answers)), _room_bytes(birth, packet_bytes))
     return replace(
         birth,
@@ -151,18 +152,22 @@ def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) 
     )
 
 
+def _first_that_fits(longer: Iterable[Birth], otherwise: Birth, packet_bytes: int) -> Birth:
+    return next((each for each in longer if _room_bytes(each, packet_bytes) >= 0), otherwise)
+
+
 def _with_file_test(birth: Birth, result: FileTest | None, packet_bytes: int) -> Birth:
     """The confusion matrix is sent whole or not at all."""
     if result is None:
         return birth
     longest_first = (replace(birth, file_test=(each,)) for each in (result, replace(result, answers=())))
-    return next((each for each in longest_first if _room_bytes(each, packet_bytes) >= 0), birth)
+    return _first_that_fits(longest_first, birth, packet_bytes)
 
 
 def _with_installations(birth: Birth, installations: tuple[Installed, ...], packet_bytes: int) -> Birth:
     """Add as many of the newest as fit."""
     longest_first = (replace(birth, installations=installations[first:]) for first in range(len(installations)))
-    return next((each for each in longest_first if _room_bytes(each, packet_bytes) >= 0), birth)
+    return _first_that_fits(longest_first, birth, packet_bytes)
 
 
 def _turned_off(config: Config) -> tuple[str, ...]:

@@ -13,7 +13,6 @@ from enum import IntEnum
 from functools import cached_property, lru_cache
 from typing import Final
 
-import msgpack
 import numpy as np
 
 from bitfleet.protocol import networks
@@ -23,7 +22,7 @@ from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Role, TensorSpec
 from bitfleet.protocol.model.precision import FP32, Precision, join, parse_several
 from bitfleet.protocol.wire.reader import Reader
-from bitfleet.protocol.wire.schema import Choice, Int, Text, from_map, key, to_map, unpack_map
+from bitfleet.protocol.wire.schema import Choice, Int, Text, key, pack, unpack
 
 MAGIC: Final = b"BF"
 VERSION: Final = 1
@@ -101,7 +100,7 @@ class Header:
 
 def header_bytes(header: Header) -> bytes:
     """Encode the start of a payload: magic, version and header."""
-    packed = msgpack.packb(to_map(header))
+    packed = pack(header)
     return MAGIC + struct.pack("<BH", VERSION, len(packed)) + packed
 
 
@@ -132,7 +131,7 @@ def read_header(data: bytes | memoryview) -> tuple[Header, Reader]:
 
 @lru_cache(maxsize=PLANS)
 def _header(packed: bytes) -> Header:
-    header = from_map(Header, unpack_map(packed))
+    header = unpack(Header, packed)
     if str(Recipe.parse(header.recipe)) != header.recipe or join(header.precisions) != header.precision:
         raise Malformed(f"header names {header.recipe!r} at {header.precision!r}: not canonical")
     if header.network.spec != header.architecture:

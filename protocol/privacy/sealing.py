@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, Self
 
-import msgpack
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -35,7 +34,7 @@ from bitfleet.protocol.wire.messages import (
     TASK,
     Helper,
 )
-from bitfleet.protocol.wire.schema import Blob, Int, Record, Text, from_map, key, to_map, unpack_map
+from bitfleet.protocol.wire.schema import Blob, Int, Record, Text, from_map, key, pack, unpack_map
 from bitfleet.protocol.wire.signing import KEY_BYTES, SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
 
 if TYPE_CHECKING:
@@ -235,7 +234,7 @@ class DeviceSet:
         return Lanes(self.values, self.lane_bits)
 
     def to_bytes(self) -> bytes:
-        return msgpack.packb(to_map(self))
+        return pack(self)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> "DeviceSet":

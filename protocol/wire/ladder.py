@@ -6,10 +6,8 @@ The device signs its request, and the aggregator its answer, because the answer 
 from dataclasses import dataclass
 from typing import Final
 
-import msgpack
-
 from bitfleet.protocol.wire.messages import DIGEST, ENERGY, MAX_PAYLOAD_BYTES
-from bitfleet.protocol.wire.schema import Flag, Int, Real, Record, Sequence, Text, from_map, key, to_map, unpack_map
+from bitfleet.protocol.wire.schema import Flag, Int, Real, Record, Sequence, Text, key, pack, unpack
 from bitfleet.protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey
 
 PATH: Final = "/api/v1/timing-files"
@@ -72,7 +70,7 @@ def request_bytes(aggregator: VerifyKey, device: str) -> bytes:
 
 
 def encode_listing(aggregator: SigningKey, listing: LadderListing) -> bytes:
-    body: bytes = msgpack.packb(to_map(listing))
+    body = pack(listing)
     return aggregator.sign(_ANSWER + body) + body
 
 
@@ -80,4 +78,4 @@ def decode_listing(aggregator: VerifyKey, data: bytes) -> LadderListing:
     """Raises RemoteProtocolError unless `aggregator` signed a valid listing."""
     body = data[SIGNATURE_BYTES:]
     aggregator.verify(data[:SIGNATURE_BYTES], _ANSWER + body)
-    return from_map(LadderListing, unpack_map(body))
+    return unpack(LadderListing, body)

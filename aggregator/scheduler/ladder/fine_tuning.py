@@ -5,7 +5,6 @@ from dataclasses import replace
 from math import sqrt
 from typing import Final
 
-import msgpack
 import numpy as np
 
 from bitfleet.aggregator.context import JobContext
@@ -36,7 +35,7 @@ from bitfleet.protocol.model.initial import derive_profile
 from bitfleet.protocol.model.precision import Float32, Precision
 from bitfleet.protocol.model.rungs import Resized, parse_rung, precision_of
 from bitfleet.protocol.wire.messages import MAX_CLASSES, Status
-from bitfleet.protocol.wire.schema import to_map
+from bitfleet.protocol.wire.schema import pack
 
 # --- a round's place in its run, which its terms keep ---
 
@@ -345,7 +344,7 @@ def end_energy_pauses(context: JobContext, row: Round) -> None:
             return
     with context.store.transaction() as session:
         for task in (session.get_one(Task, each) for each in tasks):
-            task.offer = msgpack.packb(to_map(replace(offer_of(task), may_wait=True)))
+            task.offer = pack(replace(offer_of(task), may_wait=True))
             left_s = task.offered_at + context.job.deadline_s - context.fleet.clock()
             post_offer(session, context, task, max(left_s, 1.0), awaited=False)
 

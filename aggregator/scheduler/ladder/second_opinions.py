@@ -12,7 +12,6 @@ from bitfleet.aggregator.planner.site_tests import Evidence, are_enough, has_new
 from bitfleet.aggregator.storage.entries import JUDGED_ON
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
-from bitfleet.protocol.classifier.accuracy import APPLIES_TO
 
 
 def is_due(session: JobSession, context: JobContext, released: Model) -> bool:
@@ -31,8 +30,7 @@ def record(session: JobSession, context: JobContext, row: Model) -> None:
 
 def _evidence(session: JobSession, context: JobContext, row: Model) -> Evidence:
     measured = scores.of_backbone(session, row.backbone)
-    grouped = (each for each in measured.values() if each.grouping and each.grouping.held_back in APPLIES_TO)
-    found = Evidence(validated=sum(each.score.held_back for each in grouped), at=context.fleet.clock())
+    found = Evidence(validated=scores.count_grouped(measured), at=context.fleet.clock())
     tests = scores.site_results(row, measured)
     if not are_enough(tests, len(row.coverage)):
         return found
