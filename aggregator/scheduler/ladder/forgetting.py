@@ -214,16 +214,21 @@ def follow_leaves(context: JobContext) -> None:
 
 
 def _withhold_like_leaves(context: JobContext) -> None:
-    """Only an online leaf counts, since the next version must get its new total."""
+    """Only an online leaf counts, since the next version must get its new total.
+
+    Its old total is deleted, because a report may name the forgotten versions before it announces new sums.
+    """
     reported = {name: dict(each.forgotten) for name, each in context.leaf_ladders().items() if each.forgotten}
     if not reported:
         return
     with context.store.reading() as session:
         known = entries.FORGOTTEN_AT_LEAVES.get(session) or {}
-    new = [first for name, own in reported.items() for _, first in own.items() - known.get(name, {}).items()]
+    new = [(name, first) for name, own in reported.items() for _, first in own.items() - known.get(name, {}).items()]
     if new:
         with context.store.transaction() as session:
-            _withhold_from(session, context.fleet, min(new))
+            for name, _ in new:
+                stored_sums.delete_of_sender(session, "", name)
+            _withhold_from(session, context.fleet, min(first for _, first in new))
             pins.end_taught(session)
             entries.FORGOTTEN_AT_LEAVES.put(session, known | reported)
 

@@ -694,6 +694,26 @@ def test_files_are_read_in_pieces(server, monkeypatch):
     exchange.close()
 
 
+def test_a_report_that_names_forgotten_versions_but_no_new_sums_leaves_the_device_out(tree, monkeypatch):
+    """A leaf's report is not read in one transaction, so a device can be forgotten in the middle of it."""
+    grown = tree("east", rounds=0, job=replace(solved_fleet.SOLVED, training_share=0.0))
+    root, east = grown.fleets.values()
+
+    def has(version: int) -> bool:
+        for fleet in (root, east):
+            fleet.clock.pass_(4)
+        return root.version() == east.version() >= version
+
+    solved_fleet.joined(east, "a", ant=range(20), bee=range(20))
+    solved_fleet.joined(east, "c", cat=range(20))
+    grown.until(lambda: has(1) and "cat" in root.rows(Model)[-1].coverage)
+    taught = root.version()
+    monkeypatch.setattr(wanted_sums, "changed_devices", lambda *_: 0)
+    fleet_commands.forget(east.shared, "c")
+    grown.until(lambda: has(taught + 1))
+    assert set(root.rows(Model)[taught + 1].coverage) == {"ant", "bee"}
+
+
 @pytest.mark.parametrize("home", [ROOT, "east"])
 def test_all_aggregators_delete_the_versions_of_a_forgotten_device(tree, home):
     grown = tree("north", "east", rounds=0, job=replace(solved_fleet.SOLVED, training_share=0.0))
