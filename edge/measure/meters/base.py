@@ -55,6 +55,7 @@ class Description:
 
     `error_percent` is the error of one reading, from the data sheet or the source cited in the meter's module.
     `includes` says in words what the meter covers. One that does not declare its `coverage` counts as a part.
+    `averaging_s` is the interval over which its chip averages, if the driver tells.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Description:
     rate_hz: float
     includes: str
     coverage: Coverage = field(default=Coverage.PART, metadata=ADDED_LATER)
+    averaging_s: float = field(default=0.0, metadata=ADDED_LATER)
 
     @property
     def source(self) -> EnergySource:

@@ -51,6 +51,12 @@ def chips(sysfs: Path, name: str) -> Iterator[Path]:
             yield folder
 
 
+def averaging_s(sysfs: Path, name: str) -> float:
+    """Return the longest interval over which the chips with this driver name average; 0 if none tells."""
+    intervals_ms = (read_optional(chip / "update_interval") for chip in chips(sysfs, name))
+    return max((int(each) / 1000 for each in intervals_ms if each.isdecimal()), default=0.0)
+
+
 def rails(chip: Path) -> Iterator[Rail]:
     """Yield each enabled channel that reports either power, or voltage and current."""
     for current in sorted(chip.glob("curr*_input")):
@@ -96,7 +102,8 @@ class HwmonSensor:
         # A typical shunt resistor contributes 1 %. The chip's own error is smaller (see the data sheets in `ina`).
         includes = f"what flows through the shunt of the {chip}"
         coverage = Coverage.PART if ":" in chip else Coverage.BOARD  # the other channels may feed other rails
-        self.description = Description(f"hwmon {chip}", Accuracy.RAIL, 1.5, RATE_HZ, includes, coverage)
+        interval_s = averaging_s(sysfs, chip.partition(":")[0].partition("@")[0])
+        self.description = Description(f"hwmon {chip}", Accuracy.RAIL, 1.5, RATE_HZ, includes, coverage, interval_s)
         self._rail: Rail | None = None
 
     def open(self) -> None:

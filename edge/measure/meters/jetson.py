@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet.edge.measure.meters.base import Absent, Accuracy, Coverage, Description, MeterError
-from bitfleet.edge.measure.meters.hwmon import HwmonSensor, Rail, chips, iio_rails, rails
+from bitfleet.edge.measure.meters.hwmon import HwmonSensor, Rail, averaging_s, chips, iio_rails, rails
 from bitfleet.edge.measure.meters.sampled import PowerMeter
 
 NAME: Final = "jetson"
@@ -32,7 +32,7 @@ THOR: Final = frozenset({"VDD_GPU", "VDD_CPU_SOC_MSS", "VIN_SYS_5V0"})
 """Thor's rails. They miss whatever is fed directly from the board's input."""
 THOR_INPUT: Final = "ina238"
 RATE_HZ: Final = 10.0
-"""The chips average over some tens of milliseconds by themselves, so faster sampling returns the same value twice."""
+"""The chips average by themselves, over 430 ms on JetPack 5, so faster sampling would add nothing."""
 ERROR_PERCENT: Final = 2.0
 MAX_MW: Final = 200_000.0
 """Above the input limit of the largest module, 168 W for Thor."""
@@ -57,7 +57,8 @@ class JetsonSensor:
         self._sysfs = sysfs
         self._rails = self._find()
         includes = BOARDS[tuple(rail.label for rail in self._rails)]
-        self.description = Description(NAME, Accuracy.RAIL, ERROR_PERCENT, RATE_HZ, includes, Coverage.PART)
+        interval_s = averaging_s(sysfs, "ina3221")
+        self.description = Description(NAME, Accuracy.RAIL, ERROR_PERCENT, RATE_HZ, includes, Coverage.PART, interval_s)
 
     def open(self) -> None:
         """Find the rails again, since their numbers change when a driver is loaded again. Raises MeterError."""

@@ -24,7 +24,9 @@ T = TypeVar("T")
 PLUG_DELAY_S: Final = 4.0
 """Smart plugs average their readings, and show a change up to three seconds late."""
 BOARD_DELAY_S: Final = 0.5
-"""The time for clocks to rise, and for a chip's average to follow."""
+"""The time for clocks to rise, and for a short average to follow."""
+AVERAGING_INTERVALS: Final = 4
+"""An INA3221's average is a low-pass filter (SBOS576, 8.4.1), which shows 98 % of a step after this many intervals."""
 COUNTER_HZ: Final = 10.0
 """A processor's counters are exact at any moment, so they can be read faster than their nominal rate."""
 FEWEST_READINGS: Final = 5
@@ -44,7 +46,8 @@ def rate_hz(meter: Description) -> float:
 
 def delay_s(meter: Description) -> float:
     """Return the time until a sensor shows a change of load."""
-    return max(PLUG_DELAY_S if meter.accuracy is Accuracy.WALL else BOARD_DELAY_S, 1 / rate_hz(meter))
+    least_s = PLUG_DELAY_S if meter.accuracy is Accuracy.WALL else BOARD_DELAY_S
+    return max(least_s, 1 / rate_hz(meter), AVERAGING_INTERVALS * meter.averaging_s)
 
 
 def seconds_for(meter: Description, readings: float) -> float:

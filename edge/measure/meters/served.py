@@ -23,9 +23,15 @@ START_S: Final = 30.0
 
 def _description_in(answer: dict[str, Any]) -> Description:
     """The description in the first answer. Raises KeyError or ValueError if it has none."""
-    numbers = float(answer["error_percent"]), float(answer["rate_hz"])
-    coverage = Coverage(answer.get("coverage", Coverage.PART))  # an older sampler does not say
-    return Description(str(answer["name"]), Accuracy(answer["accuracy"]), *numbers, str(answer["includes"]), coverage)
+    return Description(
+        name=str(answer["name"]),
+        accuracy=Accuracy(answer["accuracy"]),
+        error_percent=float(answer["error_percent"]),
+        rate_hz=float(answer["rate_hz"]),
+        includes=str(answer["includes"]),
+        coverage=Coverage(answer.get("coverage", Coverage.PART)),  # an older sampler says neither of these
+        averaging_s=float(answer.get("averaging_s", 0.0)),
+    )
 
 
 class ServedMeter(Passive):

@@ -9,8 +9,9 @@ from support.contracts.meter_contract import MeterContract, Rig
 
 from bitfleet.edge.measure.meters import jetson
 from bitfleet.edge.measure.meters.base import Absent, Accuracy, MeterError
-from bitfleet.edge.measure.meters.hwmon import rails
+from bitfleet.edge.measure.meters.hwmon import hwmon, rails
 from bitfleet.edge.measure.meters.jetson import JetsonSensor
+from bitfleet.edge.measure.meters.power import delay_s
 from bitfleet.edge.measure.meters.sampled import PowerMeter
 
 
@@ -123,3 +124,10 @@ def test_joules_of_a_minute_by_hand(tmp_path: Path):
     # 7.5 W · 1 s + 10 W · 10 s
     assert reading.total_mj == pytest.approx(107_500.0)
     assert reading.holes == 0
+
+
+@pytest.mark.parametrize(("interval", "expected_s"), [("430", 1.72), ("7", 0.5), ("junk", 0.5)])
+def test_a_measurement_waits_for_the_chips_average(tmp_path: Path, interval: str, expected_s: float):
+    trees.write(trees.orin_nano(tmp_path), update_interval=interval)
+    assert delay_s(jetson.find(tmp_path).description) == pytest.approx(expected_s)
+    assert delay_s(hwmon("ina3221:1", tmp_path).description) == pytest.approx(expected_s)
