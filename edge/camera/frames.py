@@ -24,6 +24,8 @@ from bitfleet.protocol.model.architecture import Levels, covering_levels
 log = logging.getLogger(__name__)
 
 
+CLOSING_S: Final = 5.0
+"""How long a Jetson's camera may take to close."""
 STALL_S: Final = 5.0
 """How long a fast source may be silent before it is closed and opened again."""
 FIRST_FRAME_S: Final = 60.0
@@ -68,6 +70,7 @@ class Source:
         is_continuous: False if pictures arrive only when something happens. Then each one counts by itself.
         turns: what makes its pictures upright.
         is_sensor: whether it is a camera on this board, which is closed during long pauses.
+        stays_open: whether it would now open a camera that may fail if it is opened often. That is left open in pauses.
         is_polled: whether it searches for pictures, and loses none if it is held up.
         sensor_w: what it draws from this board while it is open.
         warm_up_s: how long it is open before its first usable frame.
@@ -77,6 +80,7 @@ class Source:
     is_continuous: bool = True
     turns: tuple[Image.Transpose, ...] = ()
     is_sensor: bool = False
+    stays_open: Callable[[], bool] = bool
     is_polled: bool = False
     sensor_w: float = 0.0
     warm_up_s: float = 0.0

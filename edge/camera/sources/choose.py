@@ -37,9 +37,12 @@ def _source(config: CameraConfig, memory: Path | None) -> Source:  # noqa: PLR09
     warm_up_s = config.warm_up_s
     powered = partial(Source, sensor_w=config.sensor_w, warm_up_s=warm_up_s)
     if config.command:
-        return powered(partial(program.frames, config.command, FrameFormat.parse(config.frames), warm_up_s))
+        frames = partial(program.frames, config.command, FrameFormat.parse(config.frames), warm_up_s)
+        return powered(frames, stays_open=partial(program.uses_argus, config.command))
     if name in NAMED:
-        return powered(partial(_attached, name, config.view, warm_up_s), is_sensor=True)
+        return powered(
+            partial(_attached, name, config.view, warm_up_s), is_sensor=True, stays_open=partial(_is_jetsons, name)
+        )
     if scheme in MQTT:
         return Source(partial(topic.frames, name, {}), is_continuous=False)
     if scheme in HTTP:
@@ -64,12 +67,16 @@ def _usb_cameras() -> list[Path]:
     return sorted(USB.glob("*-video-index0"))
 
 
+def _is_jetsons(name: str) -> bool:
+    return name == "jetson" or (name == "auto" and ARGUS.exists() and not _usb_cameras())
+
+
 def _attached(name: str, view: str, warm_up_s: float) -> Frames:
-    listing = "" if name == "jetson" else program.first_pi_camera()
+    if _is_jetsons(name):
+        return program.frames(program.JETSON, program.BOARD_FORMAT, warm_up_s)
+    listing = program.first_pi_camera()
     if name == "pi" or listing:
         return program.frames(*program.pi_command(listing, view), warm_up_s, program.PI_PROGRAM)
-    if name == "auto" and (cameras := _usb_cameras()):
+    if cameras := _usb_cameras():
         return _usb(cameras[0], warm_up_s)
-    if name == "jetson" or ARGUS.exists():
-        return program.frames(program.JETSON, program.BOARD_FORMAT, warm_up_s)
     raise CameraError("no camera is attached: check its cable, or name a source such as rtsp://10.0.0.5/stream")

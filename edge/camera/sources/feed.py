@@ -17,6 +17,7 @@ from bitfleet.common.threads import running_thread
 from bitfleet.datasets.fit import Size, turned_size
 from bitfleet.edge.camera.connections import CameraError, LoginRejected
 from bitfleet.edge.camera.frames import (
+    CLOSING_S,
     FIRST_FRAME_S,
     FULL_SIZE,
     KEY_FRAMES,
@@ -38,6 +39,8 @@ RETRY_S: Final = (1.0, 2.0, 4.0, 8.0)
 """The pauses after consecutive failures. The last one repeats."""
 REJECTED_S: Final = (300.0, 600.0, 1800.0)
 """The same after rejected logins. Common cameras lock an address out after five in half an hour."""
+LONGEST_OPEN_S: Final = 120.0
+"""Even a source that stays open is closed when a budget has allowed no look for this long, or it would overspend."""
 QUEUED: Final = 8
 """Pictures from a source that is not continuous wait for their turn. With more, the source waits."""
 DAMAGED_IN_A_ROW: Final = 3
@@ -117,7 +120,7 @@ class Feed:
         self._every_s = every_s
         self._frames: Queue[Frame] = Queue(1 if source.is_continuous else QUEUED)
         self.is_sensor = source.is_sensor
-        self.warm_up_s = source.warm_up_s
+        self._is_kept_open = False
         self.sensor = SensorEnergy(source.sensor_w)
         self._stopping = threading.Event()
         self._resumed_s = float("-inf")
@@ -130,11 +133,17 @@ class Feed:
 
     @contextmanager
     def running(self) -> Iterator[Self]:
-        with running_thread("camera", self._run, self._stopping, self._wanted, wait_s=1.0):  # it may hang in a driver
+        wait_s = 1.0 + CLOSING_S * self._source.stays_open()  # it may hang in a driver
+        with running_thread("camera", self._run, self._stopping, self._wanted, wait_s=wait_s):
             yield self
 
+    @property
+    def warm_up_s(self) -> float:
+        """How long a usable frame takes after `resume`."""
+        return 0.0 if self._is_kept_open else self._source.warm_up_s
+
     def rest(self) -> None:
-        """Close the source until `resume`."""
+        """Take no frames until `resume`, and close the source unless it stays open."""
         self._wanted.clear()
         self._discard()
 
@@ -226,6 +235,7 @@ class Feed:
                 if not self._failure:
                     log.error("unexpected error while reading the camera:\n%s", "".join(format_tb(error.__traceback__)))  # noqa: TRY400
                 self._failure = f"cannot read the camera: {type(error).__name__}"
+            self._is_kept_open = False
             if self._takes_one:
                 self._wanted.clear()
             was_closed = self.is_resting and not self._failure
@@ -244,10 +254,14 @@ class Feed:
         opened_s = time.monotonic()
         longest_s = FIRST_FRAME_S + self._every_s
         self._patience.start()
+        self._is_kept_open = self._source.stays_open()
         with self.sensor.switched_on(), closing(self._source.frames()) as frames:
             for frame in frames:
-                if self._stopping.is_set() or self.is_resting:
+                if self._stopping.is_set() or (self.is_resting and not self._stays_open()):
                     return
+                if self.is_resting:
+                    self._patience.start()
+                    continue
                 self._heard_s = time.monotonic()
                 self._patience.stop()
                 if frame is not None or not self.is_continuous:
@@ -255,13 +269,20 @@ class Feed:
                 if frame is not None:
                     self.last_frame_s = self._heard_s
                     self._put(frame)
-                    if self._takes_one:
+                    if self._takes_one and not self._is_kept_open:
                         return
+                    if self._takes_one:
+                        self._wanted.clear()
+                        self._wake()
                 elif self._takes_one and self._heard_s - max(opened_s, self.last_frame_s) > longest_s:
                     raise CameraError(NO_INTACT)
                 elif self._source.is_polled:
                     self._pay_for_polling()
                 self._patience.start()
+
+    def _stays_open(self) -> bool:
+        is_held_back = self.is_paced and time.monotonic() - self.last_frame_s > LONGEST_OPEN_S
+        return self._is_kept_open and not is_held_back
 
     def _pay_for_polling(self) -> None:
         began_s = time.monotonic()

@@ -20,7 +20,7 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets.captures import FROM_CAMERA
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.edge.camera.connections import CameraError, error_for, reason_for
-from bitfleet.edge.camera.frames import STALL_S, Frames, Patience
+from bitfleet.edge.camera.frames import CLOSING_S, STALL_S, Frames, Patience
 from bitfleet.edge.inference.sources import FrameFormat
 from bitfleet.edge.settings.camera import ALL, CameraConfig, program_name
 from bitfleet.edge.system.processor_time import keeping_descendants_time
@@ -36,6 +36,7 @@ JETSON: Final = (
     *("!", "nvvidconv", "!", "video/x-raw,format=I420,width=640,height=480", "!", "filesink", "location=/dev/fd/{fd}"),
 )
 """The plugin prints to standard output, so frames go through another descriptor."""
+JETSON_ADVICE: Final = "; check the camera's cable, and enable it with /opt/nvidia/jetson-io/jetson-io.py"
 DEVICES: Final = ("/dev/video", "/dev/media")
 EXIT_S: Final = 2.0
 _ERROR_BYTES: Final = 300
@@ -53,9 +54,9 @@ def frames(command: Sequence[str], frame_format: FrameFormat, warm_up_s: float =
         child = _start(command, writing)
         assert child.stderr is not None
         reader = _Reader(pipe, child.stderr, frame_format.frame_bytes)
+        ready_at_s = 0.0
         try:
             patience = Patience()
-            ready_at_s = 0.0
             early = None
             while (data := reader.frame(patience.timeout_s(STALL_S))) is not None:
                 patience.stop()
@@ -66,9 +67,17 @@ def frames(command: Sequence[str], frame_format: FrameFormat, warm_up_s: float =
             if early and not is_ours:
                 yield early
         finally:
+            if uses_argus(command):
+                _ask_to_close(child, reader)
             _end(child, name)
     why = reader.last_line if is_ours else reason_for(reader.last_line)  # the owner's command may hold a password
-    raise error_for(f"{name} {reader.failure}{f' ({why})' if why else ''}{_users()}")
+    advice = JETSON_ADVICE if command == JETSON and not ready_at_s else ""
+    raise error_for(f"{name} {reader.failure}{f' ({why})' if why else ''}{_users() or advice}")
+
+
+def uses_argus(command: Sequence[str]) -> bool:
+    """A Jetson's camera belongs to nvargus-daemon, which can hang if its clients are killed or start often."""
+    return any("nvargus" in word for word in command)
 
 
 def _users() -> str:
@@ -98,6 +107,13 @@ def _start(command: Sequence[str], writing: int) -> "subprocess.Popen[bytes]":
         raise CameraError(f"cannot run {program_name(command)}: {error.strerror}") from error
     finally:
         os.close(writing)
+
+
+def _ask_to_close(child: "subprocess.Popen[bytes]", reader: "_Reader") -> None:
+    """GStreamer cannot stop while it is blocked on a full pipe, and would die of a closed one."""
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(child.pid, signal.SIGINT)
+    reader.discard_rest(CLOSING_S)
 
 
 def _end(child: "subprocess.Popen[bytes]", name: str) -> None:
@@ -140,6 +156,15 @@ class _Reader:
                 self.failure = f"sent no frame for {round(within_s, 1):g} s" if self._open else "exited"
                 return None
         return frame
+
+    def discard_rest(self, within_s: float) -> None:
+        """Read until the program has exited, or the time is up."""
+        end_s = time.monotonic() + within_s
+        while self._open and (left_s := end_s - time.monotonic()) > 0:
+            ready, _, _ = select.select(self._open, [], [], left_s)
+            for descriptor in ready:
+                if not os.read(descriptor, 1 << 16):
+                    self._open.remove(descriptor)
 
 
 # --- A Raspberry Pi's own camera, and which part of its sensor is read ---
