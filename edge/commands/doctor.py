@@ -1,11 +1,11 @@
 """`bitfleet doctor`. Each check is a function that returns pass, warn or fail, and what to do."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -55,7 +55,7 @@ from bitfleet.edge.storage.journal import read_record
 from bitfleet.edge.storage.permissions import Access, access_to, how_to_get_access
 from bitfleet.edge.system import binaries
 from bitfleet.edge.system.binaries import onnxruntime_builds, onnxruntime_version, processor
-from bitfleet.edge.system.board import has_nvidia_gpu
+from bitfleet.edge.system.board import has_nvidia_gpu, read_optional
 from bitfleet.edge.system.budget import budget_in_force
 from bitfleet.edge.system.first_boot import BOOT_FOLDERS, BootFile, find_boot_file
 from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
@@ -78,7 +78,8 @@ MIN_CLASSIFIER_MEMORY_BYTES: Final = 192 * MEGABYTE
 """Agent and trainer together (`scripts/bench/light`), with a margin. The engine trains small networks in as little."""
 MIN_DISK_BYTES: Final = 256 * MEGABYTE
 TEGRA_RELEASE: Final = Path("/etc/nv_tegra_release")
-JETSON_PREFIX: Final = "/opt/bitfleet"
+L4T_OF_JETPACK_7: Final = 38
+JETSON_PYTHON: Final = "/usr/lib/bitfleet-jetson"
 _SYSTEMD_FOLDER: Final = Path("/run/systemd/system")
 """Exists if systemd has started this machine."""
 _CLASSES_ADVICE: Final = "start the agent and the aggregator, which accepts a new class or asks about it"
@@ -332,18 +333,18 @@ def _check_chosen_trainer(config: Config) -> Finding:
 
 def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
     """Say how PyTorch is added to this kind of installation, or that it cannot be."""
-    if "BITFLEET_LAUNCHER" in os.environ or is_container_image():
+    is_jetsons = sys.prefix == JETSON_PYTHON
+    if ("BITFLEET_LAUNCHER" in os.environ and not is_jetsons) or is_container_image():
         return "cards, the Debian package and containers cannot use PyTorch: remove the setting"
-    if for_cuda and _is_jetpack_6():
-        return "JetPack 6 has no PyTorch with CUDA for the agent's Python: build it from source, or remove the setting"
-    install = f"sudo {JETSON_PREFIX}/bin/pip install" if sys.prefix == JETSON_PREFIX else install_command()
+    if for_cuda and _is_before_jetpack_7():
+        return "this JetPack has no PyTorch with CUDA for our Python: build it from source, or remove the setting"
+    install = "sudo /opt/bitfleet/bin/pip install" if is_jetsons else install_command()
     return f"restart the agent after running: {install} --upgrade {quote(requirement)}"
 
 
-def _is_jetpack_6() -> bool:
-    with suppress(OSError):
-        return TEGRA_RELEASE.read_bytes().startswith(b"# R36 ")
-    return False
+def _is_before_jetpack_7() -> bool:
+    release = re.match(r"# R(\d+)", read_optional(TEGRA_RELEASE))
+    return release is not None and int(release[1]) < L4T_OF_JETPACK_7
 
 
 def check_runtime() -> Finding:
@@ -382,14 +383,22 @@ def check_model(config: Config) -> Finding:
     return passed(detail + (f"; the agent has chosen the provider {backend.provider}" if backend.engine else ""))
 
 
+def _without_gpu_runtime(unused: str) -> Finding:
+    if _is_before_jetpack_7():
+        return passed(f"{unused}: before JetPack 7, there is no ready-made runtime for it")
+    advice = "install onnxruntime-gpu in place of onnxruntime; see docs/guides/accelerators.md"
+    if sys.prefix == JETSON_PYTHON:
+        advice = "install nvidia-jetpack, and run 'bitfleet flash jetson' again while the board has internet"
+    return warning(f"{unused}: this build of ONNX Runtime has no provider for it", advice)
+
+
 def check_gpu(config: Config) -> Finding:
     """Does the agent use the NVIDIA GPU, and if not, why?"""
     unused = "the NVIDIA GPU is not used"
     if config.provider not in {AUTO, *providers.NVIDIA}:
         return passed(f'{unused}, as provider = "{config.provider}" asks')
     if not set(providers.NVIDIA).intersection(providers.installed()):
-        advice = "install onnxruntime-gpu in place of onnxruntime; see docs/guides/accelerators.md"
-        return warning(f"{unused}: this build of ONNX Runtime has no provider for it", advice)
+        return _without_gpu_runtime(unused)
     if (in_use := InUse.read(config.state_dir).provider) in providers.NVIDIA:
         return passed(f"the NVIDIA GPU runs the model, through {in_use}")
     backends = read_record(config.state_dir / JOURNAL_FILE).backends

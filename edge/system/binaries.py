@@ -78,9 +78,14 @@ def processor(cpuinfo: Path = CPUINFO) -> Processor:
 
 
 def onnxruntime_builds() -> list[str]:
-    """List the installed packages of ONNX Runtime. Its builds for accelerators have names of their own."""
+    """List the installed packages of ONNX Runtime. Its builds for accelerators have names of their own.
+
+    Only those in the folder that it is loaded from count. A Jetson keeps the CPU's build in another.
+    """
+    spec = find_spec("onnxruntime")
+    folders = [str(Path(spec.origin).parents[1])] if spec and spec.origin else []
     names = "onnxruntime-gpu", "onnxruntime-openvino", "onnxruntime"
-    return [name for name in names if any(distributions(name=name))]
+    return [name for name in names if any(distributions(name=name, path=folders))]
 
 
 @cache

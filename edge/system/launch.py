@@ -1,4 +1,4 @@
-#!/usr/bin/python3 -I
+#!/usr/lib/bitfleet-edge/python3 -I
 """Chooses and starts the agent. Uses only the standard library, because this file outlives every agent version.
 
     slot/                           beside this file: the agent of the system's package, never updated in place

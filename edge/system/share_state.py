@@ -1,6 +1,6 @@
 """`python -m bitfleet.edge.system.share_state` shares the installed agent's state folder with its users.
 
-The Debian package and the Jetson's installer run this as root, after every upgrade too. The folder is opened last, once
+The Debian package runs this as root, after every upgrade too. The folder is opened last, once
 the private files are closed.
 """
 

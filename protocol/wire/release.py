@@ -60,7 +60,7 @@ class SlotContents:
 
     Attributes:
         version: begins with numbers, such as `0.2.1`.
-        architecture: `arm64` or `amd64`.
+        architecture: `arm64`, `amd64` or `jetpack4`.
         python: the Python version its libraries were built for, such as `3.13`.
         commit: the commit it was built from.
     """

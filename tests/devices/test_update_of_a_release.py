@@ -1,7 +1,6 @@
 """A board with the last release's package takes today's agent over the network, and goes back from broken ones."""
 
 import json
-import shutil
 import subprocess
 import sys
 from hashlib import sha256
@@ -12,7 +11,7 @@ from compatibility import release
 from pc import new_pc
 from remote_aggregator import RemoteAggregator, pictures
 from support.fleets.last_release import last_release
-from support.inputs.device_folders import DIES, RELEASE_KEY, bundle
+from support.inputs.device_folders import RELEASE_KEY, broken_copy, bundle
 
 from bitfleet.edge.agent.slots import SILENT
 from bitfleet.edge.system.first_boot import BootFile
@@ -34,15 +33,6 @@ def released_package(folder):
     (program,) = folder.glob("scripts/*/package/__main__.py")  # its folder differs between releases
     subprocess.run([sys.executable, "-P", program, "deb", *options], cwd=folder, env=environment, check=True)
     return next(folder.glob("*.deb"))
-
-
-def broken_copy(good, folder, version):
-    """Its self-test passes, and its service dies."""
-    shutil.copytree(good, folder)
-    (folder / "site/bitfleet/edge/agent/service.py").write_text(DIES)
-    facts = json.loads((folder / "slot.json").read_text())
-    (folder / "slot.json").write_text(json.dumps(facts | {"version": version}))
-    return folder
 
 
 @pytest.fixture

@@ -38,8 +38,11 @@ class Tutorial:
         said: the output of each command.
     """
 
-    def __init__(self, home: Path, host: str, patience_s: float, *, is_small: bool = True) -> None:
+    def __init__(
+        self, home: Path, host: str, patience_s: float, *, is_small: bool = True, device: str = DEVICE
+    ) -> None:
         home.mkdir()
+        self._device = device
         self.reader = Reader(home, {"--lan": lambda _: "--tls on --config lan.toml"})
         self.said: dict[str, str] = {}
         self._host = host
@@ -56,7 +59,7 @@ class Tutorial:
 
     def device(self) -> dict[str, Any]:
         """Return what the aggregator knows about the board; nothing before it has joined."""
-        return self._get(f"/devices/{DEVICE}")
+        return self.get(f"/devices/{self._device}")
 
     def has_returned(self, last_session: int) -> bool:
         device = self.device()
@@ -104,7 +107,7 @@ class Tutorial:
             case _:
                 self.said[command] = self.reader.type(command)
 
-    def _get(self, path: str) -> Any:
+    def get(self, path: str) -> Any:
         state = self.reader.home / ".local/state/bitfleet"
         headers = {"Authorization": f"Bearer {(state / 'admin-token').read_text().strip()}"}
         with urllib3.PoolManager(ca_certs=str(state / "tls/ca.crt"), timeout=60.0) as http:

@@ -4,10 +4,12 @@ These installations ignore the scripts' lock, as a user's does. They warn us of 
 """
 
 import base64
+import io
 import os
 import re
 import subprocess
 import sys
+import tarfile
 import time
 from pathlib import Path
 
@@ -142,16 +144,15 @@ def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
     assert sum(int(line.split()[2]) for line in contents.splitlines()) < 200e6
 
     installer = user.types("bitfleet flash jetson --aggregator https://10.0.0.2:8700 --token bf1.secret.print")
-    (built / "carried.tar.gz").write_bytes(base64.b64decode(re.search(r"(?s)'ARCHIVE'\n(.*)\nARCHIVE", installer)[1]))
+    with tarfile.open(fileobj=io.BytesIO(base64.b64decode(installer.rpartition("# The packages:")[2]))) as carried:
+        own, agents = (carried.extractfile(member).read() for member in carried)
+    assert (own, agents) == (next(agent.parent.glob("bitfleet-jetson_*")).read_bytes(), agent.read_bytes())
 
 
-def test_a_wheel_is_enough(built: Path, tmp_path: Path) -> None:
-    """The wheel is built from the files that a Jetson's installer carries."""
+def test_a_wheel_is_enough(clone: Path, tmp_path: Path) -> None:
     user = User(tmp_path)
     replace_default_network(tmp_path)  # the first installation has used the real one
-    if not (carried := built / "carried.tar.gz").exists():
-        carried.write_bytes(source.archive())
-    user.types(f"pip wheel --no-deps --wheel-dir release {carried}")
+    user.types(f"pip wheel --no-deps --wheel-dir release git+file://localhost{clone}")
     user.types("pip install release/*.whl")
     assert "On this machine" in user.types("bitfleet --help")
     (sentence,) = user.types("bitfleet learn pictures", code=1).splitlines()

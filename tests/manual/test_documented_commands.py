@@ -38,9 +38,11 @@ README = "README.md"
 FIRST_FLEET = "docs/tutorials/first-fleet.md"
 FIRST_BOARD = "docs/tutorials/raspberry-pi.md"
 """tests/journeys/test_installed_board.py follows this page."""
+FIRST_JETSON = "docs/tutorials/jetson.md"
+"""tests/devices/test_jetson_board.py follows this page."""
 SIGN_OFF = "docs/guides/sign-off.md"
 """tests/journeys/test_sign_off.py follows this page."""
-HAVE_OWN_TESTS = {README, FIRST_FLEET, FIRST_BOARD, SIGN_OFF}
+HAVE_OWN_TESTS = {README, FIRST_FLEET, FIRST_BOARD, FIRST_JETSON, SIGN_OFF}
 EXAMPLE = "example.py"
 """The file for a Python block without a title."""
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support.commands.documents import blocks, pattern_of
 from support.commands.reader import Reader
-from support.inputs.cards import PI_OS, card, listing, package
+from support.inputs.cards import PI_OS, card, jetson_packages, listing, package
 from support.servers.programs import needs
 
 from bitfleet.edge.system.first_boot import BootFile
@@ -27,13 +27,14 @@ ip link set lo up && ip link add lan type veth && ip address add 10.0.0.2/24 dev
 ip link set veth0 up && ip link set lan up && ip route add default via 10.0.0.1 && echo ready && cat
 """
 SSH = """#!/bin/sh
-case "$*" in *"-O exit"*) exit ;; esac
+case "$*" in *"-O exit"*) exit ;; *getconf*) exec echo glibc 2.35 ;; esac
 for command; do :; done
 cd "$HOME/jetson" && PATH=$PWD:$PATH exec sh -c "$command"
 """
 SUDO = '#!/bin/sh\ncp "$2" installer\n'
 STAND_INS = {
     "/dev/sdX": lambda _: "card.img --package bitfleet-edge_1_arm64.deb",
+    "--device yard": lambda _: "--device yard --package jetson",
     "TOKEN": lambda reader: reader.token,
 }
 LOGGED_FIRST = {
@@ -61,6 +62,7 @@ def provide_boards(home: Path) -> None:
         (home / name).parent.mkdir()
         (home / name).write_text(text)
         (home / name).chmod(0o755)
+    jetson_packages(home / "jetson")
 
 
 def test_the_readmes_commands_work_and_print_what_it_shows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,7 +47,7 @@ def require_pyav(name: str) -> None:
         request_pyav()
         raise CameraError(
             f"{name} needs PyAV: run pip install '.[camera]' in a clone of bitfleet, or apt install python3-av;"
-            " a card installs it as soon as it has internet"
+            " a card or a Jetson installs it as soon as it has internet"
         )
 
 

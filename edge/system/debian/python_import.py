@@ -18,6 +18,10 @@ from types import ModuleType
 SLOT = Path(__file__).resolve().parents[2] / "bitfleet-edge" / "slot"
 SITE = str(SLOT / "site")
 DEBIANS = Path(__file__).resolve().parent
+WANTED = json.loads((SLOT / "slot.json").read_bytes())["python"]
+
+if f"{sys.version_info.major}.{sys.version_info.minor}" != WANTED:  # a Jetson's own Python could not run what follows
+    raise ImportError(f"bitfleet's package is for Python {WANTED}: use {SLOT.with_name('python3')}")
 
 
 class RuntimeFinder:
@@ -31,9 +35,6 @@ class RuntimeFinder:
 
 
 def load_package() -> None:
-    wanted = json.loads((SLOT / "slot.json").read_bytes())["python"]
-    if wanted != f"{sys.version_info.major}.{sys.version_info.minor}":
-        raise ImportError(f"bitfleet's package is for Python {wanted}: use /usr/bin/python3")
     spec = PathFinder.find_spec("bitfleet", [SITE])
     if spec is None or spec.loader is None:
         raise ImportError(f"{SITE} is incomplete: install the package bitfleet-edge again")

@@ -68,10 +68,10 @@ from bitfleet.provisioning.flash.disks import (
     write_image,
 )
 from bitfleet.provisioning.flash.identity import Fleet, stored_release_key
-from bitfleet.provisioning.flash.jetson import check_source, data_folder, jetson_installer, logged_in
+from bitfleet.provisioning.flash.jetson import check_settings, jetson_installer, logged_in
 from bitfleet.provisioning.flash.pi_os import describe_card, write_identity
 from bitfleet.provisioning.image.build import build_image, check_programs, own_mirror
-from bitfleet.provisioning.package import debian, slot
+from bitfleet.provisioning.package import debian, libraries, slot
 from bitfleet.provisioning.package.bundle import read_public
 from bitfleet.provisioning.source import made_at
 
@@ -146,16 +146,16 @@ def _steps(first: str) -> Iterator[Callable[[str], None]]:
         yield lambda step: progress(step, None)
 
 
-def _packages(given: list[Path] | None) -> list[Path]:
+def _packages(given: list[Path] | None, target: libraries.Target = agent_package.TARGET) -> list[Path]:
     with _steps("looking for the agent's package") as begin:
-        found = agent_package.obtain(given or [], begin)
+        found = agent_package.obtain(given or [], begin, target)
     if not given:
         say(f"the agent is {found[0]}", stderr=True)
     return found
 
 
 def _release_key(given: Path | None, packages: list[Path]) -> str:
-    """Return the public key that the card needs besides its packages, if any."""
+    """Return the public key that the board needs besides its packages, if any."""
     if given is None and any(map(debian.has_release_key, packages)):
         return ""
     path = given or stored_release_key(os.environ)
@@ -295,31 +295,36 @@ def jetson(
     destination: Annotated[str, typer.Argument(metavar="[USER@HOST]", help="The Jetson, as ssh knows it.")] = "",
     *,
     who: Identity,
-    source: Annotated[str, typer.Option(help="A wheel for aarch64, as a file or URL; default: these files.")] = "",
+    package: Packages = None,
+    release_key: ReleaseKey = None,
+    source: Annotated[str, typer.Option(help="Deprecated: use --package.")] = "",
     container: Annotated[str, typer.Option(help="Deprecated: the agent no longer runs in a container.")] = "",
 ) -> None:
-    """Install the agent on a Jetson with JetPack 6 or 7, over SSH. Run it again to repair or upgrade.
+    """Install the agent on a Jetson with JetPack 4.6 or later, over SSH. Run it again to repair or upgrade.
 
-    Without USER@HOST, the installer is printed instead. It holds the token: do not keep it.
+    Without USER@HOST, an installer for JetPack 5 or later is printed instead. It holds the token: do not keep it.
 
     Example:
         bitfleet flash jetson ada@orin.local --device orin-1
     """
-    if container:
-        say("--container has no effect: the agent no longer runs in a container", label="warning", stderr=True)
-    check_source(source)
-    if who.draft().settings.get("sleep_s"):
-        raise FlashError(
-            "--sleep, sleep_s: only a card switches itself off; on a Jetson, start 'run --once' by a timer"
-        )
-    data_folder(who.draft())
-    flash_options.warn_of_budget(who.draft().settings, flash_options.JETSON)
-    if not destination:
-        print(jetson_installer(who.boot_file(), source), end="")
-        return
-    with logged_in(destination) as remote:  # before a token is created
-        file = who.boot_file()
-        remote.install(jetson_installer(file, source))
+    for option, value in (("--source", source), ("--container", container)):
+        if value:
+            say(f"{option} has no effect: a Jetson gets the agent's package", label="warning", stderr=True)
+    draft = who.draft()
+    check_settings(draft)
+    flash_options.warn_of_budget(draft.settings, flash_options.JETSON)
+    with logged_in(destination) if destination else nullcontext() as remote:
+        target = remote.find_target() if remote else agent_package.TARGET
+        packages = _packages(package, target)
+        with _steps("looking for the Jetson's package") as begin:
+            own = agent_package.jetson_package(packages if package else [], begin, target)
+        key = _release_key(release_key, packages)
+        file = who.boot_file()  # last, since it creates a token
+        installer = jetson_installer(file, [own, *packages], key)
+        if remote is None:
+            print(installer, end="")
+            return
+        remote.install(installer)
     say(f"{destination}: ready; it asks to join as {who}", stderr=True)
     who.print_camera_link(file)
 

@@ -1,10 +1,8 @@
 """bitfleet's own source files, in a clone or in an installation. Packages for devices are built from them."""
 
-import io
 import os
 import shutil
 import subprocess
-import tarfile
 import tomllib
 from collections.abc import Iterator
 from functools import cache
@@ -70,20 +68,6 @@ def licence() -> str:
     if IS_CLONE:
         return (ROOT / "LICENSE").read_text(encoding="utf-8")
     return metadata.distribution("bitfleet").read_text("licenses/LICENSE") or ""
-
-
-def archive() -> bytes:
-    """Return a source distribution that pip can install, as a .tar.gz."""
-    contents = {name: file.read_bytes() for name, file in files(*source_version.INSTALLED)}
-    about = f"Metadata-Version: 2.1\nName: bitfleet\nVersion: {version()}\n"
-    contents |= {"PKG-INFO": about.encode(), "LICENSE": licence().encode(), "README.md": b"# bitfleet\n"}
-    with tarfile.open(fileobj=(packed := io.BytesIO()), mode="w:gz") as written:
-        for name, data in contents.items():
-            entry = tarfile.TarInfo(f"bitfleet/{name}")
-            entry.size = len(data)
-            entry.mtime = made_at()
-            written.addfile(entry, io.BytesIO(data))
-    return packed.getvalue()
 
 
 @cache

@@ -20,9 +20,9 @@ from pathlib import Path
 from rich.console import Console
 
 from bitfleet.edge.storage.temporary import temporary_folder
-from bitfleet.provisioning.package import bundle, debian, slot
+from bitfleet.provisioning.package import bundle, debian, jetson, slot
 from bitfleet.provisioning.package.bundle import make_key, read_private, read_public
-from bitfleet.provisioning.package.libraries import TARGETS, PackageError, Target
+from bitfleet.provisioning.package.libraries import AGENT_TARGETS, JETPACK_4, TARGETS, PackageError, Target
 from package.script_locks import write_script_locks
 
 
@@ -55,9 +55,11 @@ def _key(arguments: argparse.Namespace) -> None:
 def _lock(arguments: argparse.Namespace) -> None:
     targets = [] if arguments.keep_shipped else arguments.architecture
     for target in targets:
-        with Console(stderr=True).status(f"looking for libraries for {target.architecture}"):
-            for prefix in slot.EXTRAS:
+        with Console(stderr=True).status(f"looking for libraries for {target.name}"):
+            for prefix in slot.EXTRAS if target.name in TARGETS else [""]:
                 print(slot.lock(target, prefix))
+    if JETPACK_4 in targets:
+        print(jetson.lock_python())
     with Console(stderr=True).status("looking for libraries for the scripts"):
         for path in write_script_locks():
             print(path)
@@ -69,7 +71,7 @@ def _make(arguments: argparse.Namespace, write: Callable[[Path, Target], Path]) 
     for target in arguments.architecture:
         with (
             temporary_folder() as folder,
-            Console(stderr=True).status(f"building the agent for {target.architecture}"),
+            Console(stderr=True).status(f"building the agent for {target.name}"),
         ):
             slot.build(folder, target)
             path = write(folder, target)
@@ -77,9 +79,9 @@ def _make(arguments: argparse.Namespace, write: Callable[[Path, Target], Path]) 
 
 
 def _target(name: str) -> Target:
-    if name not in TARGETS:
-        raise argparse.ArgumentTypeError(f"{name}: expected {' or '.join(TARGETS)}")
-    return TARGETS[name]
+    if name not in AGENT_TARGETS:
+        raise argparse.ArgumentTypeError(f"{name}: expected {' or '.join(AGENT_TARGETS)}")
+    return AGENT_TARGETS[name]
 
 
 def _arguments() -> argparse.Namespace:
@@ -90,14 +92,14 @@ def _arguments() -> argparse.Namespace:
     deb, made, key, lock = (commands.add_parser(name) for name in ("deb", "bundle", "key", "lock"))
     for command, do in ((deb, _deb), (made, _bundle), (key, _key), (lock, _lock)):
         command.set_defaults(do=do)
-    for command in (deb, made, lock):
+    for command, usual in ((deb, TARGETS), (made, TARGETS), (lock, AGENT_TARGETS)):
         command.add_argument(
             "--architecture",
             type=_target,
             nargs="+",
-            default=list(TARGETS.values()),
+            default=list(usual.values()),
             metavar="NAME",
-            help="arm64, amd64; default: both",
+            help=f"{', '.join(AGENT_TARGETS)}; default: {', '.join(usual)}",
         )
     for command in (deb, made):
         command.add_argument("--output", type=Path, default=slot.OUTPUT, help="folder; default: dist in the checkout")

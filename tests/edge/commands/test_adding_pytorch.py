@@ -14,8 +14,8 @@ from bitfleet.edge.commands.doctor import how_to_add_pytorch
     [
         ("/home/a/venv", "", ": pip install --upgrade 'torch>=2'"),
         ("/home/a/.local/pipx/venvs/bitfleet", "", ": pipx runpip bitfleet install --upgrade 'torch>=2'"),
-        ("/opt/bitfleet", "# R38 (release)", ": sudo /opt/bitfleet/bin/pip install --upgrade 'torch>=2'"),
-        ("/opt/bitfleet", "# R36 (release)", "build it from source"),
+        ("/usr/lib/bitfleet-jetson", "# R38 (release)", ": sudo /opt/bitfleet/bin/pip install --upgrade 'torch>=2'"),
+        ("/usr/lib/bitfleet-jetson", "# R36 (release)", "build it from source"),
     ],
 )
 def test_the_line_fits_the_installation(tmp_path: Path, monkeypatch, prefix: str, release: str, advice: str) -> None:
@@ -24,4 +24,4 @@ def test_the_line_fits_the_installation(tmp_path: Path, monkeypatch, prefix: str
     monkeypatch.setattr(sys, "prefix", prefix)
     assert advice in how_to_add_pytorch("torch>=2", for_cuda=True)
     monkeypatch.setenv("BITFLEET_LAUNCHER", "/usr/lib/bitfleet-edge/launch")
-    assert "cannot use PyTorch" in how_to_add_pytorch("torch>=2", for_cuda=True)
+    assert (advice if "jetson" in prefix else "cannot use PyTorch") in how_to_add_pytorch("torch>=2", for_cuda=True)

@@ -7,6 +7,9 @@ from tempfile import TemporaryDirectory
 
 from support.servers.programs import needs
 
+from bitfleet.provisioning.package import debian, jetson
+from bitfleet.provisioning.package.libraries import JETPACK_4, TARGETS
+
 MEGABYTE = 1 << 20
 START = MEGABYTE
 PI_OS = {
@@ -38,7 +41,15 @@ def card(path: Path, files: dict[str, str], megabytes: int = 8) -> Path:
     return path
 
 
-def package(path: Path, architecture: str = "arm64") -> Path:
+def jetson_packages(folder: Path) -> Path:
+    """Fill a folder with empty packages for every JetPack, and return it."""
+    for target in (TARGETS["arm64"], JETPACK_4):
+        for name in (debian.name_of(target), jetson.name_of(target)):
+            package(folder / name, depends=f"libc6 (>= 2.{target.glibc})")
+    return folder
+
+
+def package(path: Path, architecture: str = "arm64", depends: str = "") -> Path:
     """Build an empty Debian package."""
     needs("dpkg-deb")
     with TemporaryDirectory() as name:
@@ -48,10 +59,11 @@ def package(path: Path, architecture: str = "arm64") -> Path:
             "Package": "edge",
             "Version": "1",
             "Architecture": architecture,
+            "Depends": depends,
             "Maintainer": "a",
             "Description": "b",
         }
-        control.write_text("".join(f"{key}: {value}\n" for key, value in fields.items()))
+        control.write_text("".join(f"{key}: {value}\n" for key, value in fields.items() if value))
         subprocess.run(["dpkg-deb", "--build", name, path], check=True, capture_output=True)
     return path
 

@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -42,6 +43,15 @@ def write_slot(
         (slot / "site" / package / "__init__.py").touch()
     facts = {"version": version, "architecture": "arm64", "python": python, "commit": "abc"}
     (slot / "slot.json").write_text(json.dumps(facts))
+
+
+def broken_copy(good: Path, folder: Path, version: str) -> Path:
+    """Copy a real slot. Its self-test passes, and its service dies."""
+    shutil.copytree(good, folder)
+    (folder / "site/bitfleet/edge/agent/service.py").write_text(DIES)
+    facts = json.loads((folder / "slot.json").read_text())
+    (folder / "slot.json").write_text(json.dumps(facts | {"version": version}))
+    return folder
 
 
 def bundle(slot: Path) -> bytes:

@@ -15,8 +15,8 @@ from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.provisioning import source
 from bitfleet.provisioning.flash import FlashError
-from bitfleet.provisioning.package import debian, slot
-from bitfleet.provisioning.package.libraries import TARGETS
+from bitfleet.provisioning.package import debian, jetson, slot
+from bitfleet.provisioning.package.libraries import TARGETS, Target
 
 TARGET: Final = TARGETS["arm64"]
 CHECKSUMS: Final = "SHA256SUMS"
@@ -29,27 +29,41 @@ def _cache() -> Path:
     return hold_entry(working_folder(PACKAGES) / f"agent-{source.version()}")
 
 
-def obtain(given: Sequence[Path], on_step: Callable[[str], object]) -> list[Path]:
+def obtain(given: Sequence[Path], on_step: Callable[[str], object], target: Target = TARGET) -> list[Path]:
     """Return the packages that were named, as files or as a release's folder. Without any, find or build one."""
-    found = [_in_folder(path) if path.is_dir() else path for path in given] or [_own(on_step)]
+    found = [_in_folder(path, target) if path.is_dir() else path for path in given]
+    found = found or [_existing(debian.name_of(target)) or build(_cache(), None, on_step, target)]
     for package in found:
         check_package(package)
         _check_sum(package)
     return found
 
 
-def _in_folder(folder: Path) -> Path:
-    match sorted(folder.glob(f"bitfleet-edge_*_{TARGET.architecture}.deb")):
+def jetson_package(given: Sequence[Path], on_step: Callable[[str], object], target: Target) -> Path:
+    """Return the package that a Jetson needs beside the agent's. It may lie next to one of those that are `given`."""
+    name = jetson.name_of(target)
+    beside = (path.with_name(path.name.replace("-edge_", "-jetson_")) for path in given if "-edge_" in path.name)
+    if found := next(filter(Path.is_file, beside), None) or _existing(name):
+        check_package(found)
+        return found
+    on_step("fetching Python for the Jetson")
+    _cache().mkdir(parents=True, exist_ok=True)
+    with temporary_folder(_cache()) as scratch:
+        return jetson.build(target, scratch).replace(_cache() / name)
+
+
+def _in_folder(folder: Path, target: Target) -> Path:
+    match sorted(folder.glob(f"bitfleet-edge_*_{target.name}.deb")):
         case [only]:
             return only
         case several:
-            raise FlashError(f"--package {folder}: {len(several)} packages for {TARGET.architecture}: expected one")
+            raise FlashError(f"--package {folder}: {len(several)} packages for {target.name}: expected one")
 
 
-def _own(on_step: Callable[[str], object]) -> Path:
+def _existing(name: str) -> Path | None:
     is_exact = "+" not in source.version()  # otherwise the version does not tell which files a package has
-    places = (folder / debian.name_of(TARGET) for folder in _places()) if is_exact else ()
-    return next((path for path in places if path.is_file()), None) or build(_cache(), None, on_step)
+    places = (folder / name for folder in _places()) if is_exact else ()
+    return next(filter(Path.is_file, places), None)
 
 
 def _places() -> Iterator[Path]:
@@ -61,13 +75,15 @@ def _places() -> Iterator[Path]:
     yield _cache()
 
 
-def build(folder: Path, release_key: VerifyKey | None, on_step: Callable[[str], object]) -> Path:
+def build(
+    folder: Path, release_key: VerifyKey | None, on_step: Callable[[str], object], target: Target = TARGET
+) -> Path:
     """Build the package into `folder`, where it appears only when it is complete."""
-    on_step(f"building the agent for {TARGET.architecture}, which takes a few minutes")
+    on_step(f"building the agent for {target.name}, which takes a few minutes")
     folder.mkdir(parents=True, exist_ok=True)
     with temporary_folder(folder) as scratch:
-        slot.build(contents := scratch / "slot", TARGET)
-        made = debian.build(contents, TARGET, scratch, release_key)
+        slot.build(contents := scratch / "slot", target)
+        made = debian.build(contents, target, scratch, release_key)
         return made.replace(folder / made.name)
 
 

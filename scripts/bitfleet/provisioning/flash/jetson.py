@@ -1,10 +1,14 @@
-"""Fills in `jetson.sh`, the installer for a Jetson, and runs it over SSH."""
+"""Fills in `jetson.sh`, which installs the agent's package on a Jetson, and runs it over SSH."""
 
 import base64
+import io
 import re
+import secrets
+import shlex
 import shutil
 import subprocess
-from collections.abc import Iterator
+import tarfile
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,42 +17,36 @@ from typing import Final
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash import FlashError
-from bitfleet.provisioning.source import archive
+from bitfleet.provisioning.package.libraries import JETPACK_4, TARGETS, Target
 
 
-def check_source(source: str) -> None:
-    is_file = Path(source).is_file()
-    word = Path(source).name if is_file else source
-    if word and not re.fullmatch(r"[\w./:@+=%\[\],-]+", word):
-        raise FlashError(f"{word!r}: expected a name or an address without spaces and quotes")
-    if source and not (is_file or re.search(r"://|^/", source)):
-        raise FlashError(f"--source {source}: expected a file or a URL, since bitfleet is in no package index")
-
-
-def data_folder(file: BootFile) -> str:
-    """Return the setting `data`, which goes into a shell script."""
+def check_settings(file: BootFile) -> None:
+    """Reject what a Jetson cannot do."""
+    if file.settings.get("sleep_s"):
+        raise FlashError(
+            "--sleep, sleep_s: only a card switches itself off; on a Jetson, start 'run --once' by a timer"
+        )
+    if "state_dir" in file.settings:
+        raise FlashError("state_dir: to keep a Jetson's state on another disk, mount that at /var/lib/bitfleet-edge")
     data = str(file.settings.get("data", ""))
-    if data and not re.fullmatch(r"/[\w ./+=@-]+", data):
-        raise FlashError(f"data = {data!r}: expected a full path on the Jetson, of letters, digits, spaces and ./+=@-_")
-    return data
+    if data and not data.startswith("/"):
+        raise FlashError(f"data = {data!r}: expected a full path on the Jetson")
 
 
-def jetson_installer(file: BootFile, source: str = "") -> str:
-    """Return the script for one Jetson. It carries bitfleet, unless `source` is a URL or a path on the Jetson."""
-    carried = b""
-    name = ""
-    if not source or Path(source).is_file():
-        carried, name = (Path(source).read_bytes(), Path(source).name) if source else (archive(), "bitfleet.tar.gz")
-        source = f"./{name}"
-    has_camera = "camera" in file.settings
-    if "[" not in source:
-        extra = "camera" if has_camera else "edge"
-        source = f"bitfleet[{extra}]@{source}" if "://" in source else f"{source}[{extra}]"
+def jetson_installer(file: BootFile, packages: Sequence[Path], release_key: str) -> str:
+    """Return the script for one Jetson, followed by the packages. `release_key` is in hex, or empty."""
+    camera = file.settings.get("camera")
+    values = {
+        "BOOT_FILE": file.dump().decode(),
+        "RELEASE_KEY": release_key,
+        "SOURCE": "" if camera is None or camera.get("command") else camera.get("source", "auto"),
+    }
     script = Path(__file__).with_name("jetson.sh").read_text()
-    values = {"BOOT_FILE": file.dump().decode().rstrip(), "SOURCE": source}
-    values["DATA"] = data_folder(file)
-    values |= {"CARRIED": name, "ARCHIVE": base64.encodebytes(carried).decode(), "CAMERA": "yes" * has_camera}
-    return re.sub("@([A-Z_]+)@", lambda found: values[found[1]], script)
+    with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w", dereference=True) as opened:
+        for number, package in enumerate(packages):
+            opened.add(package, f"{number}.deb")
+    filled = re.sub("'@([A-Z_]+)@'", lambda found: shlex.quote(str(values[found[1]])), script)
+    return filled + base64.encodebytes(archive.getvalue()).decode()
 
 
 # --- Running it on the Jetson, as root and with a terminal for sudo's password ---
@@ -66,22 +64,39 @@ class Remote:
     destination: str
     ssh: tuple[str, ...]
 
+    def find_target(self) -> Target:
+        """Return the build that fits the Jetson's C library. Raises FlashError if there is none, or it is no Jetson."""
+        ran = self._run("test -r /etc/nv_tegra_release && getconf GNU_LIBC_VERSION", "-n", stdout=subprocess.PIPE)
+        found = re.search(r"glibc 2\.(\d+)", ran.stdout)
+        if found is None and ran.returncode != CONNECTION_FAILED:
+            raise FlashError(f"{self.destination}: not a Jetson with JetPack: /etc/nv_tegra_release is missing")
+        self._require(ran, "the check of its system")
+        assert found is not None
+        for target in (TARGETS["arm64"], JETPACK_4):
+            if int(found[1]) >= target.glibc:
+                return target
+        needed = f"ONNX Runtime needs 2.{JETPACK_4.glibc}"
+        raise FlashError(f"{self.destination}: its C library is {found[0]}, and {needed}: install JetPack 4.6 or later")
+
     def install(self, script: str) -> None:
         """Copy the script, run it, and delete it. Raises FlashError; running it again is then safe."""
-        self._require(
-            self._run(f"rm -f {REMOTE_FILE} && umask 077 && cat > {REMOTE_FILE}", sent=script), "copying the installer"
-        )
-        removal = f'trap "rm -f {REMOTE_FILE}" EXIT; trap "exit 1" HUP INT TERM'
-        self._require(self._run(f"sh -c '{removal}; sudo bash {REMOTE_FILE}'", "-tt"), "the installer")
+        file = f"{REMOTE_FILE}-{secrets.token_hex(4)}"  # an interrupted run may still be about to delete its own
+        remove = f"rm -f {file}"
+        copy = f"rm -f {REMOTE_FILE}* && umask 077 && cat >{file} && [ $(wc -c <{file}) = {len(script.encode())} ]"
+        self._require(self._run(f"{copy} || {{ {remove}; exit 1; }}", sent=script), "copying the installer")
+        traps = f'trap "{remove}" EXIT; trap "exit 1" HUP INT TERM'
+        self._require(self._run(f"{traps}; sudo bash {file}", "-tt"), "the installer")
 
-    def _run(self, command: str, *options: str, sent: str | None = None) -> int:
-        words = [*self.ssh, *options, "--", self.destination, command]
-        return subprocess.run(words, input=sent, text=True, check=False).returncode
+    def _run(
+        self, command: str, *options: str, sent: str | None = None, stdout: int | None = None
+    ) -> subprocess.CompletedProcess[str]:
+        words = [*self.ssh, *options, "--", self.destination, f"sh -c {shlex.quote(command)}"]
+        return subprocess.run(words, input=sent, stdout=stdout, encoding="utf-8", errors="replace", check=False)
 
-    def _require(self, status: int, what: str) -> None:
-        if status == CONNECTION_FAILED:
+    def _require(self, ran: subprocess.CompletedProcess[str], what: str) -> None:
+        if ran.returncode == CONNECTION_FAILED:
             raise FlashError(f"{self.destination}: the connection broke during {what}: run this command again")
-        if status:
+        if ran.returncode:
             raise FlashError(f"{self.destination}: {what} failed: correct the error above, and run this command again")
 
 

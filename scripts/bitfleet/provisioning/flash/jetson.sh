@@ -1,170 +1,148 @@
 #!/usr/bin/env bash
 # Makes a Jetson a member of a bitfleet fleet. Written by bitfleet flash jetson; run it there as root.
 #
-# The agent runs in a virtual environment. JetPack 6 has only Python 3.10, so uv fetches a newer one there.
-# Run the script again to repair or upgrade. It carries bitfleet itself, and downloads only its libraries.
+# The packages follow the last line. Only the GPU's runtime is downloaded. Run it again to repair or upgrade.
 set -euo pipefail
 umask 022
 
-BOOT_FILE=$(cat <<'IDENTITY'
-@BOOT_FILE@
-IDENTITY
-)
-SOURCE='@SOURCE@'
-CARRIED='@CARRIED@'
-CAMERA='@CAMERA@'
-DATA='@DATA@'
-GPU_RUNTIME='onnxruntime-gpu>=1.29,<1.33'
-GPU_LIBRARIES=(libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcurand.so.10 libcufft.so.12 libcudnn.so.9)
-UV='uv>=0.13,<1'
-PYTHON=3.12
+BOOT_FILE='@BOOT_FILE@'
+RELEASE_KEY='@RELEASE_KEY@'
+CAMERA_SOURCE='@SOURCE@'
+SCRIPT=${BASH_SOURCE[0]:--}
 SETTINGS=/etc/bitfleet/edge.toml
 STATE=/var/lib/bitfleet-edge
-PREFIX=/opt/bitfleet
 UNITS=/etc/systemd/system
+PYTHON=/usr/lib/bitfleet-edge/python3
+STARTED=(bitfleet-sensors.socket bitfleet-waiting.path bitfleet-edge.service bitfleet-camera.service)
+GPU_LIBRARIES=(libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcurand.so.10 libcufft.so.12 libcudnn.so.9)
+L4T_OF_JETPACK_7=38
+NEEDED_MB=700
 
 main() {
+    check_board
+    check_camera
+    wait_for_others
+    echo "bitfleet: installing the agent"
+    install_packages
+    replace_environment
+    add_gpu_runtime
+    join
+    prepare_pictures
+    [ "${SUDO_USER:-root}" = root ] || usermod --append --groups bitfleet-users "$SUDO_USER"
+    systemctl daemon-reload
+    systemctl enable --quiet "${STARTED[@]}"
+    systemctl restart "${STARTED[@]}" || fail "the agent is installed, but has not started: journalctl -u bitfleet-edge says why"
+    echo "bitfleet: installed; journalctl -fu bitfleet-edge shows what it does"
+}
+
+check_board() {
     [ "$(id -u)" = 0 ] || fail "run it as root: sudo bash $0"
     [ -r /etc/nv_tegra_release ] || fail "this is not a Jetson with JetPack: /etc/nv_tegra_release is missing"
-    local release jetpack
-    release=$(sed -n 's/^# R\([0-9]*\) .*/\1/p' /etc/nv_tegra_release)
-    case "$release" in
-    36) jetpack=6 ;;
-    38 | 39) jetpack=7 ;;
-    *) fail "JetPack with L4T R$release: expected R36 (JetPack 6) or R38 and later (JetPack 7); older ones are not supported" ;;
-    esac
-    id bitfleet >/dev/null 2>&1 || useradd --system --home-dir "$STATE" --shell /usr/sbin/nologin bitfleet
-    for group in i2c video render; do # sensors and the GPU, if this JetPack has groups for them
-        if getent group "$group" >/dev/null; then usermod --append --groups "$group" bitfleet; fi
-    done
-    [ -d "$STATE" ] || install -d -m 700 -o bitfleet -g bitfleet "$STATE"
-    install -d /etc/bitfleet
-    [ -e "$SETTINGS" ] || echo "state_dir = \"$STATE\"" >"$SETTINGS"
-    [ -z "$DATA" ] || [ -e "$DATA" ] || install -d -o bitfleet -g bitfleet "$DATA"
-    keep_camera
-    unpack
-    apt-get update -qq
-    apt-get install -y -qq python3-venv python3-dev gcc # a source that is not a wheel compiles its kernels
-    "$PREFIX/bin/pip" --version >/dev/null 2>&1 || "environment_on_$jetpack"
-    (cd "$work" && "$PREFIX/bin/pip" install --quiet --upgrade "$SOURCE")
-    [ "$jetpack" = 6 ] || add_gpu_runtime
-    ln -sf "$PREFIX/bin/bitfleet" /usr/local/bin/bitfleet
-    unit edge run
-    [ -z "$CAMERA" ] || unit camera camera
-    join
-    share
-    systemctl daemon-reload
-    systemctl enable bitfleet-edge.service ${CAMERA:+bitfleet-camera.service}
-    systemctl restart bitfleet-edge.service ${CAMERA:+bitfleet-camera.service}
-    echo "bitfleet: installed; journalctl -fu bitfleet-edge shows what it does"
-    [ -z "$CAMERA" ] || echo "bitfleet: for a link to the camera's page: sudo bitfleet agent open"
-}
-
-# An upgrade need not repeat --camera.
-keep_camera() {
-    if systemctl --quiet is-enabled bitfleet-camera.service 2>/dev/null; then
-        CAMERA=yes
-        SOURCE=${SOURCE/\[edge\]/[camera]}
+    local free_mb
+    free_mb=$(df --block-size=1M --output=avail /usr/lib | tail -n 1)
+    ((free_mb >= NEEDED_MB)) || fail "the disk has $((free_mb)) MB free, and the installation needs $NEEDED_MB MB"
+    if grep -sE '^\s*state_dir\s*=' "$SETTINGS" | grep -qvE "[\"']$STATE/?[\"']"; then
+        fail "$SETTINGS has a state_dir of its own: move or mount that folder to $STATE, and delete the setting"
     fi
 }
 
-# pip runs in $work, where $SOURCE finds the file that this script carries.
-unpack() {
+# The package is only named, since installing it can upgrade the kernel.
+check_camera() {
+    case $CAMERA_SOURCE in
+    jetson) ;;
+    auto) ! compgen -G '/dev/v4l/by-id/*-video-index0' >/dev/null || return 0 ;; # a USB camera
+    *) return 0 ;;
+    esac
+    command -v gst-inspect-1.0 >/dev/null ||
+        fail "the Jetson's camera needs GStreamer: install gstreamer1.0-tools and nvidia-l4t-gstreamer, or attach a USB camera"
+    for element in nvarguscamerasrc nvvidconv; do
+        gst-inspect-1.0 "$element" &>/dev/null ||
+            fail "the Jetson's camera needs $element: install nvidia-l4t-gstreamer, or attach a USB camera"
+    done
+}
+
+# An earlier run may have outlived its connection, and a new board installs updates by itself.
+wait_for_others() {
+    exec 9>/run/bitfleet-installer.lock
+    if ! flock --nonblock 9 || is_dpkg_locked; then
+        echo "bitfleet: waiting for another installation on this board"
+        flock 9
+        while is_dpkg_locked; do sleep 2; done
+    fi
+}
+
+is_dpkg_locked() {
+    [[ $(lslocks --noheadings --notruncate --output PATH) == */var/lib/dpkg/lock* ]]
+}
+
+install_packages() {
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
-    [ -z "$CARRIED" ] || archive | base64 --decode >"$work/$CARRIED"
+    sed '0,/^# The packages:$/d' "$SCRIPT" | base64 --decode | tar --extract --directory "$work" ||
+        fail "the packages cannot be unpacked into $work: the disk is full, or this file is incomplete"
+    local needed found
+    found=$(getconf GNU_LIBC_VERSION)
+    for package in "$work"/*.deb; do
+        needed=$(dpkg-deb --field "$package" Depends | sed -n 's/.*libc6 (>= \([0-9.]*\)).*/\1/p')
+        dpkg --compare-versions "${found#glibc }" ge "$needed" ||
+            fail "these packages need glibc $needed, and this board has $found: give 'flash jetson' its USER@HOST, and no --package"
+    done
+    SYSTEMD_LOG_LEVEL=warning dpkg --force-confnew --install "$work"/*.deb </dev/null >/dev/null
+    [ -z "$RELEASE_KEY" ] || echo "$RELEASE_KEY" >/etc/bitfleet/release.pub
 }
 
-# By default, uv would put Python in root's home folder, which the agent cannot read.
-environment_on_6() {
-    python3 -m venv "$work/uv"
-    "$work/uv/bin/pip" install --quiet "$UV"
-    UV_PYTHON_INSTALL_DIR=$PREFIX-python "$work/uv/bin/uv" venv --quiet --no-project --no-cache --allow-existing \
-        --managed-python --python "$PYTHON" "$PREFIX" ||
-        fail "Python $PYTHON could not be fetched: check the internet connection, or set python-install-mirror in /etc/uv/uv.toml"
-    "$PREFIX/bin/python" -m ensurepip --default-pip >/dev/null
+# An agent in a virtual environment has its own units, which would hide the package's.
+replace_environment() {
+    for unit in bitfleet-edge.service bitfleet-camera.service; do
+        if [ -f "$UNITS/$unit" ] && ! grep -q /usr/lib/bitfleet-edge "$UNITS/$unit"; then
+            systemctl disable --quiet --now "$unit"
+            rm "$UNITS/$unit"
+        fi
+    done
+    if [ -e /opt/bitfleet/pyvenv.cfg ]; then
+        echo "bitfleet: the Python in /opt/bitfleet is replaced; install any plug-ins or PyTorch into it again"
+        rm -rf /usr/local/bin/bitfleet /opt/bitfleet-python /opt/bitfleet/{bin,include,lib,lib64,pyvenv.cfg}
+    fi
+    install -d /opt/bitfleet/bin
+    ln -sf /usr/lib/bitfleet-jetson/bin/{pip,python} /opt/bitfleet/bin
 }
 
-environment_on_7() {
-    python3 -m venv "$PREFIX"
-}
-
-# Both builds of ONNX Runtime own the same files, and every upgrade of bitfleet brings the CPU's back.
+# In the same version as the package's runtime for the CPU, which remains.
 add_gpu_runtime() {
-    local pip=$PREFIX/bin/pip gpu_runtime=$GPU_RUNTIME cpu_runtime required package
-    cpu_runtime=$("$pip" freeze | grep '^onnxruntime==')
-    if has_gpu_libraries; then # they match its driver, but ONNX Runtime would prefer those that pip has installed
-        required=$(required_packages)
-        for package in $("$pip" freeze | tr '[:upper:]_' '[:lower:]-' | sed -nE 's/^(nvidia-(cu|nvjitlink).*)==.*/\1/p'); do
-            grep -qxF "$package" <<<"$required" || "$pip" uninstall --quiet --yes "$package"
-        done
-    else
-        echo "bitfleet: this board lacks CUDA 13 or cuDNN 9, so they are downloaded, which takes a few GB."
-        echo "bitfleet: to use JetPack's own instead, install the package nvidia-jetpack and run this again"
-        gpu_runtime=${GPU_RUNTIME/>/[cuda,cudnn]>}
-    fi
-    "$pip" uninstall --quiet --yes onnxruntime onnxruntime-gpu 2>/dev/null
-    if "$pip" install --quiet "$gpu_runtime" && "$PREFIX/bin/python" -c 'import onnxruntime'; then
-        return
-    fi
-    "$pip" uninstall --quiet --yes onnxruntime-gpu 2>/dev/null
-    "$pip" install --quiet "$cpu_runtime"
-    echo "bitfleet: the GPU's runtime could not be installed, so models run on the CPU; run this again to retry" >&2
-}
-
-# Prints what packages such as PyTorch require, directly or not. ONNX Runtime and NVIDIA's own libraries do not count.
-required_packages() {
-    "$PREFIX/bin/python" -I - <<'PYTHON'
-import re
-from importlib.metadata import distributions
-
-def name_in(text):
-    return re.sub(r"[-_.]+", "-", re.match(r"[\w.-]*", text)[0]).lower()
-
-needs = {name_in(each.metadata["Name"] or ""): set(map(name_in, each.requires or ())) for each in distributions()}
-waiting = {name for name in needs if not name.startswith(("nvidia-", "onnxruntime"))}
-required = set()
-while waiting:
-    name = waiting.pop()
-    required.add(name)
-    if not name.startswith("onnxruntime"):
-        waiting |= needs.get(name, set()) - required
-print("\n".join(required))
-PYTHON
-}
-
-has_gpu_libraries() {
-    local known library
+    local release version known library pip=("$PYTHON" -I -m pip --quiet --disable-pip-version-check)
+    release=$(sed -n 's/^# R\([0-9]*\).*/\1/p' /etc/nv_tegra_release)
+    ((release >= L4T_OF_JETPACK_7)) || return 0
     known=$(ldconfig -p)
     for library in "${GPU_LIBRARIES[@]}"; do
-        [[ $known == *"$library "* ]] || return 1
+        if [[ $known != *"$library "* ]]; then
+            echo "bitfleet: models run on the CPU, since $library is missing: install nvidia-jetpack, and run this again"
+            return 0
+        fi
     done
+    version=$("$PYTHON" -Ic 'from importlib.metadata import version; print(version("onnxruntime"))')
+    export PIP_ROOT_USER_ACTION=ignore
+    if "${pip[@]}" install --no-deps --no-cache-dir "onnxruntime-gpu==$version"; then
+        "$PYTHON" -Ic 'import onnxruntime' && return
+        "${pip[@]}" uninstall --yes onnxruntime-gpu
+    fi
+    echo "bitfleet: the GPU's runtime could not be installed; run this again to retry" >&2
 }
 
 # The agent imports the identity as it does from a card: settings to edge.toml, the token to its state.
 join() {
-    install -d -m 700 /run/bitfleet-join
-    (umask 077 && printf '%s\n' "$BOOT_FILE" >/run/bitfleet-join/bitfleet.toml)
-    "$PREFIX/bin/bitfleet" agent first-boot --config "$SETTINGS" --boot /run/bitfleet-join
+    systemctl stop bitfleet-edge.service
+    (umask 077 && printf '%s' "$BOOT_FILE" >"$work/bitfleet.toml")
+    bitfleet agent first-boot --config "$SETTINGS" --boot "$work"
 }
 
-# The group may run the model. Whoever has started this script with sudo joins it.
-share() {
-    groupadd --force --system bitfleet-users
-    [ "${SUDO_USER:-root}" = root ] || usermod --append --groups bitfleet-users "$SUDO_USER"
-    "$PREFIX/bin/python" -I -m bitfleet.edge.system.share_state || true # it says why, and the agent still runs
-}
-
-# Writes the unit bitfleet-$1, which runs the agent's command $2.
-unit() {
-    local name=bitfleet-$1
-    {
-        printf '[Unit]\nDescription=%s\nWants=network-online.target\nAfter=network-online.target\n\n[Service]\n' "$name"
-        printf '%s\n' User=bitfleet "ExecStart=$PREFIX/bin/bitfleet $2 --config $SETTINGS" \
-            Environment=ORT_DISABLE_TELEMETRY=1 RuntimeDirectory=bitfleet-edge RuntimeDirectoryPreserve=yes \
-            Restart=always RestartSec=10 RestartPreventExitStatus=78 NoNewPrivileges=yes
-        printf '\n[Install]\nWantedBy=multi-user.target\n'
-    } >"$UNITS/$name.service"
+# The camera's unit cannot write to home folders, unless they are named.
+prepare_pictures() {
+    local data
+    data=$("$PYTHON" -Ic 'import sys, tomllib; print(tomllib.load(sys.stdin.buffer).get("data", ""))' <"$SETTINGS")
+    [ -n "$data" ] || return 0
+    [ -e "$data" ] || install -d -o bitfleet -g bitfleet "$data"
+    install -d "$UNITS/bitfleet-camera.service.d"
+    printf '[Service]\nReadWritePaths="-%s"\n' "${data//%/%%}" >"$UNITS/bitfleet-camera.service.d/pictures.conf"
 }
 
 fail() {
@@ -172,10 +150,6 @@ fail() {
     exit 1
 }
 
-archive() {
-    cat <<'ARCHIVE'
-@ARCHIVE@
-ARCHIVE
-}
-
-main
+# On one line, so that a shell that reads this from a pipe leaves the rest to main.
+main; exit
+# The packages:

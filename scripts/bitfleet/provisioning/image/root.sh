@@ -20,7 +20,7 @@ trap 'cd /; umount -l "$root"; rmdir "$root"' EXIT
 # A Cortex-A72 is five times as fast to emulate as the newest processor.
 inside() {
     env -i QEMU_CPU=cortex-a72 SOURCE_DATE_EPOCH="$SOURCE_DATE_EPOCH" LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive \
-        PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin chroot "$root" "$@"
+        BITFLEET_IN_IMAGE=yes PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin chroot "$root" "$@"
 }
 
 # Runs the host's dpkg, which is built for another processor and treats "all" packages as its own architecture.

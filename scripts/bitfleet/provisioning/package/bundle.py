@@ -23,7 +23,7 @@ SIGNATURE: Final = ".sig"
 
 def build_bundle(slot: Path, target: Target, output: Path, key: SigningKey) -> Path:
     """Write a reproducible bundle of `slot`, and its signature, to the folder `output`."""
-    path = output / f"bitfleet-edge_{version()}_{target.architecture}.tar.xz"
+    path = output / f"bitfleet-edge_{version()}_{target.name}.tar.xz"
     with tarfile.open(path, "w:xz") as archive:
         add_all(archive, slot)
     signature = sign_release(key, sha256(path.read_bytes()).digest())

@@ -20,6 +20,8 @@ from bitfleet.provisioning.source import ROOT, licence, made_at, version
 
 SYSTEM: Final = ROOT / "edge" / "system"
 HOME: Final = "usr/lib/bitfleet-edge"
+INTERPRETER: Final = f"{HOME}/python3"
+"""A link to the Python that runs the agent. On a Jetson, the package `bitfleet-jetson` replaces it."""
 PLACES: Final = {
     "launch.py": f"{HOME}/launch",
     "debian/python_import.py": "usr/lib/python3/dist-packages/bitfleet.py",
@@ -29,6 +31,7 @@ PLACES: Final = {
     "debian/udev.rules": "usr/lib/udev/rules.d/60-bitfleet-edge.rules",
 }
 """Where files of edge/system are installed; units go to systemd's folder."""
+UNITS: Final = "usr/lib/systemd/system"
 DOCUMENTS: Final = "usr/share/doc/bitfleet-edge"
 RELEASE_KEY: Final = "etc/bitfleet/release.pub"
 CONTROL_START: Final = 132
@@ -38,7 +41,7 @@ XZ_PRESET: Final = 1
 
 
 def name_of(target: Target) -> str:
-    return f"bitfleet-edge_{version()}_{target.architecture}.deb"
+    return f"bitfleet-edge_{version()}_{target.name}.deb"
 
 
 def build(slot: Path, target: Target, output: Path, release_key: VerifyKey | None = None) -> Path:
@@ -48,11 +51,16 @@ def build(slot: Path, target: Target, output: Path, release_key: VerifyKey | Non
     """
     path = output / name_of(target)
     with temporary_folder(output) as tree:
-        data = _lay_out(tree / "data", slot, release_key)
-        control = _describe(tree / "control", data, target)
-        members = {"debian-binary": b"2.0\n", "control.tar.xz": _packed(control), "data.tar.xz": _packed(data)}
-    path.write_bytes(_ar(members))
+        pack(_lay_out(tree, slot, release_key), SYSTEM / "debian", target, path)
     return path
+
+
+def pack(tree: Path, sources: Path, target: Target, path: Path) -> None:
+    """Write a package that installs `tree`. The folder `sources` has its control file and its scripts."""
+    with temporary_folder(path.parent) as control:
+        _describe(control, tree, sources, target)
+        members = {"debian-binary": b"2.0\n", "control.tar.xz": _packed(control), "data.tar.xz": _packed(tree)}
+    path.write_bytes(_ar(members))
 
 
 def has_release_key(package: Path) -> bool:
@@ -68,9 +76,9 @@ def _lay_out(tree: Path, slot: Path, release_key: VerifyKey | None) -> Path:
     """Put every file where it will be on the device."""
     shutil.copytree(slot, tree / HOME / "slot", copy_function=shutil.copyfile)
     for name, place in PLACES.items():
-        _copy(SYSTEM / name, tree / place)
+        copy_file(SYSTEM / name, tree / place)
     for unit in sorted(SYSTEM.glob("units/bitfleet-*")):
-        _copy(unit, tree / "usr/lib/systemd/system" / unit.name)
+        copy_file(unit, tree / UNITS / unit.name)
     (tree / DOCUMENTS).mkdir(parents=True)
     (tree / DOCUMENTS / "copyright").write_text(licence(), encoding="utf-8")
     if release_key is not None:
@@ -78,35 +86,37 @@ def _lay_out(tree: Path, slot: Path, release_key: VerifyKey | None) -> Path:
         (tree / RELEASE_KEY).write_text(f"{release_key.raw.hex()}\n")
     (tree / "usr/bin").mkdir()
     (tree / HOME / "launch").chmod(0o755)
+    (tree / INTERPRETER).symlink_to("/usr/bin/python3")
     (tree / "usr/bin/bitfleet").symlink_to("../lib/bitfleet-edge/launch")
     return tree
 
 
-def _describe(control: Path, tree: Path, target: Target) -> Path:
+def _describe(control: Path, tree: Path, sources: Path, target: Target) -> None:
     """Write what dpkg reads about `tree` into the folder `control`: the control file, its scripts, and checksums."""
     files = sorted(path for path in tree.rglob("*") if path.is_file() and not path.is_symlink())
     for script in ("postinst", "prerm", "postrm"):
-        _copy(SYSTEM / "debian" / script, control / script)
-        (control / script).chmod(0o755)
+        if (sources / script).exists():
+            copy_file(sources / script, control / script)
+            (control / script).chmod(0o755)
     major, minor = PYTHON.split(".")
     values = {
         "version": version(),
         "architecture": target.architecture,
+        "glibc": target.glibc,
         "kilobytes": sum(-(-path.stat().st_size // 1024) for path in files),
         "python": PYTHON,
         "next_python": f"{major}.{int(minor) + 1}",
     }
-    (control / "control").write_text(Template((SYSTEM / "debian" / "control").read_text()).substitute(values))
+    (control / "control").write_text(Template((sources / "control").read_text()).substitute(values))
     sums = (
         f"{md5(path.read_bytes(), usedforsecurity=False).hexdigest()}  {path.relative_to(tree)}\n" for path in files
     )
     (control / "md5sums").write_text("".join(sums))
     if (tree / RELEASE_KEY).exists():
         (control / "conffiles").write_text(f"/{RELEASE_KEY}\n")
-    return control
 
 
-def _copy(source: Path, target: Path) -> None:
+def copy_file(source: Path, target: Path) -> None:
     target.parent.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(source, target)
 

@@ -8,6 +8,7 @@ version of Python. FOLDER holds bitfleet's own wheels:
 
 import compileall
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -25,6 +26,8 @@ PYTHON: Final = "3.13"
 """The Python of Debian 13 and Raspberry Pi OS: the package has libraries for it, but no interpreter."""
 NEWEST_GLIBC: Final = 35
 """The minor version of the newest C library that a wheel may need."""
+OLDEST_GLIBC_OF_UV: Final = 28
+"""uv cannot choose wheels for 2.27. It takes those whose hashes a lock has."""
 MACOS: Final = "14.0"
 """The oldest macOS for which ONNX Runtime and PyTorch have current wheels."""
 PIP_SETTINGS: Final = {"index-url": "UV_DEFAULT_INDEX", "cert": "SSL_CERT_FILE"}
@@ -33,13 +36,30 @@ PIP_SETTINGS: Final = {"index-url": "UV_DEFAULT_INDEX", "cert": "SSL_CERT_FILE"}
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A target machine, with Debian's name for its architecture and the kernel's, which wheels and compilers use."""
+    """A kind of machine that an agent is built for.
 
+    Attributes:
+        name: appears in the names of files, and tells which updates a device takes.
+        architecture: Debian's name for its processor.
+        machine: the kernel's name for it, which wheels and compilers use.
+        glibc: the minor version of the oldest C library that it may have.
+        limits: requirements that exclude the libraries that need a newer one.
+    """
+
+    name: str
     architecture: str
     machine: str
+    glibc: int
+    limits: tuple[str, ...] = ()
 
 
-TARGETS: Final = {each.architecture: each for each in (Target("arm64", "aarch64"), Target("amd64", "x86_64"))}
+TARGETS: Final = {
+    "arm64": Target("arm64", "arm64", "aarch64", 31),  # JetPack 5 has that C library
+    "amd64": Target("amd64", "amd64", "x86_64", NEWEST_GLIBC),
+}
+JETPACK_4: Final = Target("jetpack4", "arm64", "aarch64", 27, ("numpy<2.5", "onnxruntime<1.29"))
+"""It gets only an agent, with older libraries."""
+AGENT_TARGETS: Final = TARGETS | {JETPACK_4.name: JETPACK_4}
 
 
 class PackageError(ExpectedError):
@@ -48,8 +68,9 @@ class PackageError(ExpectedError):
 
 def pinned(requirements: Iterable[str], target: Target) -> list[str]:
     """Pin the newest wheels for `requirements` and their dependencies on `target`, as `name==version --hash=…`."""
-    found = _uv_for_target(target, "compile", "-", "--format=pylock.toml", stdin="\n".join(requirements))
-    return sorted(_pin(package) for package in tomllib.loads(found)["packages"])
+    wanted = "\n".join([*requirements, *target.limits])
+    found = _uv_for_target(target, "compile", "-", "--format=pylock.toml", stdin=wanted)
+    return sorted(_pin(package, target) for package in tomllib.loads(found)["packages"])
 
 
 def resolve_versions(
@@ -97,8 +118,9 @@ def _unpack(target: Target, site: Path, *what: str) -> None:
 
 
 def _uv_for_target(target: Target, *arguments: str, stdin: str = "") -> str:
-    platform = [f"--python-version={PYTHON}", f"--python-platform={target.machine}-manylinux_2_{NEWEST_GLIBC}"]
-    return _run_uv([*arguments, *platform], f"the libraries for {target.architecture}", stdin)
+    glibc = max(target.glibc, OLDEST_GLIBC_OF_UV)
+    platform = [f"--python-version={PYTHON}", f"--python-platform={target.machine}-manylinux_2_{glibc}"]
+    return _run_uv([*arguments, *platform], f"the libraries for {target.name}", stdin)
 
 
 def _run_uv(arguments: Iterable[str], libraries: str, stdin: str) -> str:
@@ -119,9 +141,16 @@ def _run_uv(arguments: Iterable[str], libraries: str, stdin: str) -> str:
     raise PackageError(f"uv cannot provide {libraries}:\n{ran.stderr.strip()[-2000:]}")
 
 
-def _pin(package: dict[str, Any]) -> str:
-    hashes = sorted(f"--hash=sha256:{wheel['hashes']['sha256']}" for wheel in package["wheels"])
-    return " ".join([f"{package['name']}=={package['version']}", *hashes])
+def _pin(package: dict[str, Any], target: Target) -> str:
+    pin = f"{package['name']}=={package['version']}"
+    fitting = [wheel for wheel in package["wheels"] if _needed_glibc(wheel.get("url", "")) <= target.glibc]
+    if not fitting:
+        raise PackageError(f"{pin} has no wheel for the C library 2.{target.glibc}: add a limit to {target.name}")
+    return " ".join([pin, *sorted(f"--hash=sha256:{wheel['hashes']['sha256']}" for wheel in fitting)])
+
+
+def _needed_glibc(wheel: str) -> int:
+    return min(map(int, re.findall(r"manylinux_2_(\d+)_", wheel)), default=0)
 
 
 # --- Installing them without their unused files ---
@@ -146,9 +175,13 @@ UNUSED: Final = (
 def install_libraries(lock: Path, target: Target, site: Path) -> None:
     """Unpack the libraries that `lock` names into `site`, without their unused files."""
     unpack(lock, target, site)
-    for pattern in UNUSED:
-        for unused in [*site.glob(pattern)]:
-            if unused.is_dir():
+    remove_unused(site, UNUSED)
+
+
+def remove_unused(folder: Path, patterns: Iterable[str]) -> None:
+    for pattern in patterns:
+        for unused in [*folder.glob(pattern)]:
+            if unused.is_dir() and not unused.is_symlink():
                 shutil.rmtree(unused)
             else:
                 unused.unlink()

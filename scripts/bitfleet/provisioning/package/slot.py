@@ -104,15 +104,15 @@ EXTRAS: Final = {"": ("edge",), "aggregator-": ("leaves", "notify")}
 """The extras of the agent and of the aggregator's image, by the prefix of their lock files."""
 
 
-def _check_tools() -> None:
-    if missing := [tool for tool in TOOLS if find_spec(tool) is None]:
+def require_tools(*tools: str) -> None:
+    if missing := [tool for tool in tools if find_spec(tool) is None]:
         reason = f"building the agent needs the extra 'package' ({missing[0]} is not installed)"
         raise PackageError(f"{reason}; {how_to_install('package')}")
 
 
 def lock(target: Target, prefix: str = "") -> Path:
     """Pin the newest libraries that the agent or the aggregator runs with on `target`."""
-    path = LOCKS / f"{prefix}{target.architecture}.txt"
+    path = LOCKS / f"{prefix}{target.name}.txt"
     path.write_text("".join(f"{line}\n" for line in pinned(requirements(EXTRAS[prefix]), target)))
     return path
 
@@ -128,9 +128,9 @@ def requirements(extras: Iterable[str]) -> list[str]:
 
 def build(folder: Path, target: Target) -> None:
     """Make the slot in `folder`, which is emptied first."""
-    _check_tools()
+    require_tools(*TOOLS)
     shutil.rmtree(folder, ignore_errors=True)
-    libraries.install_libraries(LOCKS / f"{target.architecture}.txt", target, folder / "site")
+    libraries.install_libraries(LOCKS / f"{target.name}.txt", target, folder / "site")
     build_own(folder, target)
 
 
@@ -141,7 +141,7 @@ def build_own(folder: Path, target: Target) -> None:
     for module in extension_modules():
         if module.startswith(PACKAGES):
             compile_for(site, target, module)
-    facts = {"version": version(), "architecture": target.architecture, "python": PYTHON, "commit": commit()}
+    facts = {"version": version(), "architecture": target.name, "python": PYTHON, "commit": commit()}
     # importlib.metadata reads this file when the agent reports its version.
     metadata = site / f"bitfleet-{version()}.dist-info" / "METADATA"
     metadata.parent.mkdir()

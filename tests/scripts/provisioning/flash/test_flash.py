@@ -237,32 +237,6 @@ def test_no_card_is_told_to_join_itself() -> None:
     assert "the board itself" in flash("jetson", "--aggregator", "http://127.0.0.1:8700", "--token", "t", expect=1)
 
 
-@pytest.mark.processes
-def test_the_jetson_installer_stops_on_other_machines(tmp_path: Path) -> None:
-    script = flash("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin")
-    assert 'token = "bf1.secret.print"' in script
-    ran = subprocess.run(["bash"], input=script, capture_output=True, text=True, check=False)
-    assert ran.returncode == 1
-    assert "run it as root" in ran.stderr or "this is not a Jetson" in ran.stderr
-    assert "expected a name" in flash("jetson", *AGGREGATOR, "--token", "x", "--source", "a'; rm b", expect=1)
-
-
-@pytest.mark.processes
-def test_the_jetson_installer_carries_the_agent_and_names_no_index(tmp_path: Path) -> None:
-    """Runs the script's own step. tests/journeys/test_installed.py installs the archive."""
-    script = flash("jetson", *AGGREGATOR, "--token", "bf1.secret.print").removesuffix("main\n")
-    unpack = 'unpack; echo "$SOURCE"; tar tzf "$work/bitfleet.tar.gz"'
-    source, *names = subprocess.run(
-        ["bash"], input=script + unpack, capture_output=True, text=True, check=False
-    ).stdout.split()
-    assert source == "./bitfleet.tar.gz[edge]"
-    assert {"bitfleet/pyproject.toml", "bitfleet/edge/cli.py", "bitfleet/aggregator/merge/_kernel.c"} <= set(names)
-    assert not [name for name in names if name.endswith((".so", ".pyc"))]
-    with_source = ("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--source")
-    assert "SOURCE='bitfleet[edge]@https://a.lan/b.whl'" in flash(*with_source, "https://a.lan/b.whl")
-    assert "in no package index" in flash(*with_source, "bitfleet[edge]", expect=1)
-
-
 def test_the_camera_waits_for_the_first_boot_and_for_what_it_needs() -> None:
     """tests/devices/test_installation.py shows that these work."""
     unit = (Path(edge.__file__).parent / "system" / "units" / "bitfleet-camera.service").read_text()

@@ -1,27 +1,30 @@
 """`flash jetson USER@HOST` against a real SSH server on loopback, and the installer's steps with stand-ins."""
 
+import base64
+import io
 import os
 import re
 import socket
 import subprocess
 import sys
+import tarfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from support.commands.flash_command import AGGREGATOR, flash
+from support.inputs.cards import jetson_packages
 from support.servers.programs import needs
 
 from bitfleet.edge.settings.config import read_config
 
-WHO = (*AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin", "--source", "https://a.lan/b.whl")
 SERVER = """ListenAddress 127.0.0.1:{port}
 HostKey {folder}/key
 AuthorizedKeysFile {folder}/key.pub
 PidFile none
 StrictModes no
-ForceCommand cd {folder}/home && PATH={folder}/remote:$PATH && eval "$SSH_ORIGINAL_COMMAND"
+ForceCommand cd {folder}/home && PATH={folder}/remote:$PATH && eval "$(echo "$SSH_ORIGINAL_COMMAND" | sed s,/etc/,../,)"
 """
 CLIENT = """Host orin
 HostName 127.0.0.1
@@ -31,28 +34,35 @@ UserKnownHostsFile {folder}/known
 StrictHostKeyChecking accept-new
 BatchMode yes
 """
-PIP = """case "$*" in
-freeze) echo onnxruntime==1.32.0; echo nvidia-cublas==13.5 ;;
-install*gpu*) exit ${GPU_STATUS:-0} ;;
-esac"""
-CUDA = "libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcurand.so.10 libcufft.so.12"
-MAKES_FOLDER = 'for last; do :; done; mkdir -p "$last"'
-MAKES_ENVIRONMENT = f'{MAKES_FOLDER}; cp -r "$ROOT/bin" "$last"'
+CUDA = "libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcurand.so.10 libcufft.so.12 libcudnn.so.9"
 STAND_INS = {
-    **dict.fromkeys(("apt-get", "groupadd", "usermod", "python"), ""),
+    **dict.fromkeys(("usermod", "systemctl"), ""),
     "id": "echo 0",
-    "install": MAKES_FOLDER,
-    "python3": MAKES_ENVIRONMENT,
-    "uv": f'[ -z "$OFFLINE" ] || exit 2; {MAKES_ENVIRONMENT}',
-    "pip": PIP,
+    "lslocks": '[ "$(grep -c lslocks "$ROOT/log")" -gt "${LOCKED:-0}" ] || echo /var/lib/dpkg/lock-frontend',
+    "install": 'for last; do :; done; mkdir -p "$last"',
+    "df": "echo ${FREE_MB:-5000}",
+    "getconf": "echo glibc ${GLIBC:-2.35}",
+    "dpkg": '[ "$1" != --compare-versions ] || exec /usr/bin/dpkg "$@"',
+    "gst-inspect-1.0": '[ "$1" != "$LACKS" ]',
+    "python3": f"""case "$*" in
+*tomllib*) exec {sys.executable} "$@" ;;
+*metadata*) echo 1.32.0 ;;
+*" install "*) exit ${{PIP_STATUS:-0}} ;;
+*"import onnxruntime") exit ${{IMPORT_STATUS:-0}} ;;
+esac""",
     "ldconfig": 'printf "%s (libc6,AArch64)\\n" $LIBRARIES',
-    "systemctl": '[ "$2" != is-enabled ] || [ -e "$ROOT/etc/systemd/system/$3" ]',
     "bitfleet": f'exec {sys.executable} -m bitfleet "$@"',
 }
 
 
+@pytest.fixture(scope="module")
+def who(tmp_path_factory):
+    packages = jetson_packages(tmp_path_factory.mktemp("packages"))
+    return *AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin", "--package", packages
+
+
 def program(path: Path, text: str) -> None:
-    path.parent.mkdir(exist_ok=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!/bin/sh\n{text}\n")
     path.chmod(0o755)
 
@@ -66,6 +76,8 @@ def orin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     for name, text in (("server", SERVER), ("client", CLIENT)):
         (tmp_path / name).write_text(text.format(port=port, folder=tmp_path))
     (tmp_path / "home").mkdir()
+    (tmp_path / "nv_tegra_release").touch()
+    program(tmp_path / "remote/getconf", "echo glibc 2.35")
     program(tmp_path / "local/ssh", f'exec {needs("ssh")} -F {tmp_path}/client "$@"')
     monkeypatch.setenv("PATH", f"{tmp_path}/local{os.pathsep}{os.environ['PATH']}")
     if os.geteuid() == 0:
@@ -89,112 +101,163 @@ def left_in_home(orin: Path) -> list[Path]:
     return left
 
 
+def carried(script: str) -> list[bytes]:
+    with tarfile.open(fileobj=io.BytesIO(base64.b64decode(script.rpartition("# The packages:")[2]))) as archive:
+        return [archive.extractfile(member).read() for member in archive]
+
+
 @pytest.mark.processes
-def test_the_installer_runs_under_sudo_with_a_terminal_and_is_deleted(orin: Path) -> None:
+def test_the_installer_runs_under_sudo_with_a_terminal_and_is_deleted(orin, who):
     program(orin / "remote/sudo", f'[ -t 0 ] && ls -l "$2" >{orin}/listed && cp "$2" {orin}/ran')
-    assert "orin: ready" in flash("jetson", "orin", *WHO)
-    assert (orin / "ran").read_text() == flash("jetson", *WHO)
+    assert "orin: ready" in flash("jetson", "orin", *who)
+    assert (orin / "ran").read_text() in flash("jetson", *who)
     assert (orin / "listed").read_text().startswith("-rw-------")
     assert not left_in_home(orin)
 
 
 @pytest.mark.processes
-def test_a_broken_connection_leaves_no_token_and_a_second_run_reaches_the_installer(orin: Path, capfd) -> None:
+@pytest.mark.parametrize(("glibc", "build"), [("2.27", "jetpack4"), ("2.31", "arm64"), ("2.43", "arm64")])
+def test_the_c_library_decides_on_the_packages(orin, who, glibc, build):
+    program(orin / "remote/getconf", f"echo glibc {glibc}")
+    program(orin / "remote/sudo", f'cp "$2" {orin}/ran')
+    flash("jetson", "orin", *who)
+    expected = [next(who[-1].glob(f"bitfleet-{name}_*_{build}.deb")).read_bytes() for name in ("jetson", "edge")]
+    assert carried((orin / "ran").read_text()) == expected
+
+
+@pytest.mark.processes
+def test_no_token_is_requested_for_a_board_that_cannot_be_used(orin):
+    program(orin / "remote/getconf", "echo glibc 2.23")
+    assert "glibc 2.23, and ONNX Runtime needs 2.27" in flash("jetson", "orin", *AGGREGATOR, expect=1)
+    (orin / "nv_tegra_release").unlink()
+    assert "not a Jetson" in flash("jetson", "orin", *AGGREGATOR, expect=1)
+    (orin / "key.pub").write_text("")
+    assert "cannot log in" in flash("jetson", "orin", *AGGREGATOR, expect=1)
+
+
+@pytest.mark.processes
+def test_a_broken_connection_leaves_no_token_and_a_second_run_reaches_the_installer(orin, who, capfd):
     server_process = "p=$$; until ps -o comm= -p $p | grep -q sshd; do p=$(ps -o ppid= -p $p); done; kill $p; sleep 30"
     program(orin / "remote/sudo", server_process)
-    assert "the connection broke during the installer" in flash("jetson", "orin", *WHO, expect=1)
+    assert "the connection broke during the installer" in flash("jetson", "orin", *who, expect=1)
     assert not left_in_home(orin)
     program(orin / "remote/sudo", 'exec "$@"')
-    assert "the installer failed" in flash("jetson", "orin", *WHO, expect=1)
+    assert "the installer failed" in flash("jetson", "orin", *who, expect=1)
     said = capfd.readouterr().out
     assert "this is not a Jetson" in said or "run it as root" in said
 
 
 @pytest.mark.processes
-def test_no_token_is_requested_if_the_login_fails(orin: Path) -> None:
-    (orin / "key.pub").write_text("")
-    assert "cannot log in" in flash("jetson", "orin", *AGGREGATOR, expect=1)
+def test_an_incomplete_copy_is_deleted_and_not_run(orin, who):
+    program(orin / "remote/cat", "head -c 3000; exec /bin/cat >/dev/null")
+    assert "copying the installer failed" in flash("jetson", "orin", *who, expect=1)
+    assert not left_in_home(orin)
 
 
 @pytest.fixture
-def root(tmp_path: Path) -> Path:
+def root(tmp_path):
     """A Jetson's root folder. Its programs write their arguments to the file `log`."""
-    for folder in ("etc/systemd/system", "etc/bitfleet", "usr/local/bin", "var/lib/bitfleet-edge"):
+    for folder in (
+        "etc/systemd/system",
+        "etc/bitfleet",
+        "usr/local/bin",
+        "usr/lib/bitfleet-edge",
+        "var/lib/bitfleet-edge",
+    ):
         (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "run").mkdir()
+    (tmp_path / "etc/bitfleet/edge.toml").write_text(f'state_dir = "{tmp_path}/var/lib/bitfleet-edge"\nthreads = 3\n')
     for name, text in STAND_INS.items():
         program(tmp_path / "bin" / name, f'echo {name} "$*" >>"$ROOT/log"\n{text}')
+    (tmp_path / "usr/lib/bitfleet-edge/python3").symlink_to(tmp_path / "bin/python3")
     return tmp_path
 
 
-def install(root: Path, release: int, *options: str, expect: int = 0, **variables: str) -> str:
-    """Run the whole installer below `root`, and return its commands and errors."""
-    (root / "etc/nv_tegra_release").write_text(f"# R{release} (release), REVISION: 4.7\n")
-    (root / "log").write_text("")
-    script = re.sub(r"(?<=[ =>])/(etc|var|opt|run|usr/local)/", rf"{root}/\1/", flash("jetson", *WHO, *options))
-    environment = os.environ | variables | {"ROOT": str(root), "PATH": f"{root}/bin:{os.environ['PATH']}"}
-    ran = subprocess.run(["bash"], input=script, env=environment, capture_output=True, text=True, check=False)
-    assert ran.returncode == expect, ran.stderr
-    return (root / "log").read_text() + ran.stderr
+@pytest.fixture
+def install(root, who):
+    def run(release: int, *options: object, expect: int = 0, **variables: str) -> str:
+        """Run the whole installer below `root`, and return its commands and output."""
+        (root / "etc/nv_tegra_release").write_text(f"# R{release} (release), REVISION: 4.7\n")
+        (root / "log").write_text("")
+        said = flash("jetson", *who, *options)
+        script = re.search(r"(?s)#!/usr/bin/env bash.*# The packages:\n([A-Za-z0-9+/=]+\n)*", said)[0]
+        script = re.sub(r"(?<=[ =>'])/(etc|var|opt|run|dev/v4l|usr/lib|usr/local)/", rf"{root}/\1/", script)
+        environment = os.environ | variables | {"ROOT": str(root), "PATH": f"{root}/bin:{os.environ['PATH']}"}
+        ran = subprocess.run(["bash"], input=script, env=environment, capture_output=True, text=True, check=False)
+        assert ran.returncode == expect, ran.stderr
+        return (root / "log").read_text() + ran.stdout + ran.stderr
+
+    return run
 
 
 @pytest.mark.processes
-def test_jetpack_7_prefers_its_own_cuda_then_a_download_then_the_cpu(root: Path) -> None:
-    log = install(root, 38, "--camera", LIBRARIES=f"{CUDA} libcudnn.so.9")
-    assert "pip install --quiet onnxruntime-gpu>=" in log
-    assert "pip uninstall --quiet --yes nvidia-cublas" in log
-    assert "onnxruntime==" not in log
-    assert "systemctl restart bitfleet-edge.service bitfleet-camera.service" in log
-    log = install(root, 38, LIBRARIES=CUDA, GPU_STATUS="1")
-    assert log.index("onnxruntime-gpu[cuda,cudnn]>=") < log.index("pip install --quiet onnxruntime==1.32.0")
-    assert "models run on the CPU" in log
+def test_from_jetpack_7_on_the_gpu_gets_a_runtime_if_that_can_work(install):
+    assert "install --no-deps --no-cache-dir onnxruntime-gpu==1.32.0" in install(41, LIBRARIES=CUDA)
+    assert "onnxruntime-gpu" not in install(36, LIBRARIES=CUDA)
+    assert "libcudnn.so.9 is missing: install nvidia-jetpack" in install(38, LIBRARIES=CUDA.rpartition(" ")[0])
+    assert "could not be installed" in install(38, LIBRARIES=CUDA, PIP_STATUS="1")
+    assert "uninstall --yes onnxruntime-gpu" in install(38, LIBRARIES=CUDA, IMPORT_STATUS="1")
 
 
 @pytest.mark.processes
-def test_whoever_installs_may_use_the_model(root: Path) -> None:
-    log = install(root, 36, SUDO_USER="ada")
-    steps = (
-        "bitfleet agent first-boot",
-        "--groups bitfleet-users ada",
-        "bitfleet.edge.system.share_state",
-        "systemctl restart",
-    )
-    assert sorted(steps, key=log.index) == list(steps)
+@pytest.mark.parametrize(
+    ("options", "variables", "cause"),
+    [
+        (["--camera"], {"LACKS": "nvarguscamerasrc"}, "needs nvarguscamerasrc: install nvidia-l4t-gstreamer"),
+        (["--camera"], {"LACKS": "nvvidconv"}, "needs nvvidconv"),
+        ([], {"FREE_MB": "120"}, "the disk has 120 MB free"),
+        ([], {"GLIBC": "2.27"}, "need glibc 2.31"),
+    ],
+)
+def test_what_a_board_lacks_is_named_before_anything_changes(install, options, variables, cause):
+    said = install(36, *options, expect=1, **variables)
+    assert cause in said
+    assert "--install" not in said
 
 
 @pytest.mark.processes
-def test_an_upgrade_keeps_the_libraries_that_other_packages_require(root: Path) -> None:
-    for name, requires in (("torch", "cuda_toolkit[cublas]==13"), ("cuda-toolkit", "NVIDIA-cublas; extra == 'cublas'")):
-        (info := root / "site" / f"{name.replace('-', '_')}-1.dist-info").mkdir(parents=True)
-        (info / "METADATA").write_text(f"Name: {name}\nVersion: 1\nRequires-Dist: {requires}\n")
-    program(root / "bin" / "python", f'[ "$1" = -c ] || PYTHONPATH="$ROOT/site" exec {sys.executable} -SP -')
-    log = install(root, 38, LIBRARIES=f"{CUDA} libcudnn.so.9")
-    assert "pip install --quiet onnxruntime-gpu>=" in log
-    assert "nvidia-cublas" not in log
+def test_it_waits_for_the_boards_own_updates(install):
+    said = install(36, LOCKED="2")
+    assert "waiting for another installation" in said
+    assert said[: said.index("--install")].count("lslocks") == 3
 
 
 @pytest.mark.processes
-def test_jetpack_6_is_upgraded_with_its_state_and_camera(root: Path) -> None:
-    units = {"run": root / "etc/systemd/system/bitfleet-edge.service"}
-    units["camera"] = units["run"].with_stem("bitfleet-camera")
-    for unit in units.values():
-        unit.write_text("ExecStart=/an/earlier/agent")
-    (key := root / "var/lib/bitfleet-edge/device.key").write_text("its own")
-    (settings := root / "etc/bitfleet/edge.toml").write_text(f'state_dir = "{key.parent}"\nthreads = 3\n[camera]')
-
-    log = install(root, 36, expect=1, OFFLINE="yes")
-    assert "Python 3.12 could not be fetched" in log
-    assert "systemctl restart" not in log
-
-    log = install(root, 36)
-    assert log.index("bitfleet[camera]@") < log.index("systemctl restart")
-    assert "onnxruntime-gpu" not in log
-    for command, unit in units.items():
-        assert f"ExecStart={root}/opt/bitfleet/bin/bitfleet {command} --config {settings}" in unit.read_text()
-    assert (key.read_text(), read_config(settings).threads) == ("its own", 3)
-    assert (root / "usr/local/bin/bitfleet").exists()
+def test_other_cameras_need_no_plug_ins(install, root):
+    (settings := root / "more.toml").write_text('camera.source = "rtsp://10.0.0.5/it\'s"')
+    install(36, "--settings", settings, LACKS="nvvidconv")
+    assert read_config(root / "etc/bitfleet/edge.toml").camera.source.endswith("/it's")
+    program(root / "dev/v4l/by-id/usb-camera-video-index0", "")
+    install(36, "--camera", LACKS="nvvidconv")
 
 
-def test_options_that_the_installer_cannot_use_are_named(tmp_path: Path) -> None:
-    assert "--container has no effect" in flash("jetson", *WHO, "--container", "python:3.13")
-    (settings := tmp_path / "more.toml").write_text('data = "/a\'; rm b"')
-    assert "expected a full path" in flash("jetson", *WHO, "--settings", settings, expect=1)
+@pytest.mark.processes
+def test_a_virtual_environment_is_replaced_and_all_else_is_kept(install, root):
+    gone = ["etc/systemd/system/bitfleet-edge.service", "usr/local/bin/bitfleet", "opt/bitfleet/pyvenv.cfg"]
+    gone += ["opt/bitfleet/lib/python3.12/torch.py", "opt/bitfleet-python/python"]
+    kept = ["var/lib/bitfleet-edge/device.key", "opt/bitfleet/pictures/cat/1.png"]
+    for name in (*gone, *kept):
+        program(root / name, "ExecStart=/opt/bitfleet/bin/bitfleet")
+    own_unit = root / "etc/systemd/system/bitfleet-camera.service"
+    own_unit.write_text(f"ExecStart={root}/usr/lib/bitfleet-edge/launch camera")
+    for _ in range(2):
+        assert "--groups bitfleet-users ada" in install(36, SUDO_USER="ada")
+        assert [name for name in (*gone, *kept) if (root / name).exists()] == kept
+        assert own_unit.exists()
+        assert read_config(root / "etc/bitfleet/edge.toml").threads == 3
+
+
+@pytest.mark.processes
+def test_a_state_in_another_folder_is_not_abandoned(install, root):
+    (root / "etc/bitfleet/edge.toml").write_text('state_dir = "/ssd/state"')
+    assert "move or mount that folder" in install(36, expect=1)
+
+
+@pytest.mark.processes
+def test_options_that_the_installer_cannot_use_are_named(who, tmp_path):
+    said = flash("jetson", *who, "--container", "python:3.13", "--source", "a.whl")
+    assert "--container has no effect" in said
+    assert "--source has no effect" in said
+    for line, advice in (('data = "pictures"', "expected a full path"), ('state_dir = "/ssd"', "mount that at")):
+        (settings := tmp_path / "more.toml").write_text(line)
+        assert advice in flash("jetson", *who, "--settings", settings, expect=1)

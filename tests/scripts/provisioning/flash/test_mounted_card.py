@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.commands.flash_command import AGGREGATOR, flash
-from support.inputs.cards import PI_OS, card, package
+from support.inputs.cards import PI_OS, card, jetson_packages, package
 from support.inputs.photographs import photographs
 
 from bitfleet.datasets.load import open_source
@@ -199,4 +199,4 @@ def test_the_other_commands_check_the_budget_too(boot: Path, tmp_path: Path) -> 
     (settings := tmp_path / "more.toml").write_text('budget = "5Wh"')
     given = (*AGGREGATOR, "--token", "bf1.secret.print", "--settings", settings)
     assert "cannot be kept" in flash("identity", "--image", boot, *given)
-    assert "on a Jetson Orin Nano" in flash("jetson", "--source", "/opt/bitfleet.whl", *given)
+    assert "on a Jetson Orin Nano" in flash("jetson", "--package", jetson_packages(tmp_path), *given)

@@ -11,6 +11,7 @@ import sysconfig
 import tarfile
 import tomllib
 import zipfile
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -25,7 +26,7 @@ from bitfleet.protocol.wire.release import check_release
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 from bitfleet.provisioning import source
 from bitfleet.provisioning.package import bundle, debian, slot
-from bitfleet.provisioning.package.libraries import PYTHON, TARGETS, PackageError, Target, pinned, unpack
+from bitfleet.provisioning.package.libraries import AGENT_TARGETS, PYTHON, TARGETS, PackageError, Target, pinned, unpack
 from bitfleet.provisioning.package.slot import SUPPORT, extension_flags
 from bitfleet.provisioning.source import ROOT
 
@@ -162,7 +163,7 @@ def test_a_package_puts_everything_in_its_place(installed: Path):
     control = (installed / "DEBIAN/control").read_text()
     assert "$" not in control
     assert "Architecture: arm64\n" in control
-    assert "python3 (>= 3.13~), python3 (<< 3.14~)" in control
+    assert "python3 (>= 3.13~) | bitfleet-jetson, python3 (<< 3.14~) | bitfleet-jetson, libc6 (>= 2.31)" in control
     subprocess.run(["md5sum", "--check", "--quiet", "DEBIAN/md5sums"], cwd=installed, check=True)
     for script in ("postinst", "prerm", "postrm"):
         subprocess.run(["sh", "-n", installed / "DEBIAN" / script], check=True)
@@ -207,13 +208,12 @@ def test_systemd_understands_every_unit(installed: Path):
     assert [line for line in said.splitlines() if "is not executable: No such file" not in line] == []
 
 
-@pytest.mark.parametrize("prefix", slot.EXTRAS)
-@pytest.mark.parametrize("architecture", TARGETS)
+@pytest.mark.parametrize(("architecture", "prefix"), [*product(TARGETS, slot.EXTRAS), ("jetpack4", "")])
 def test_a_lock_matches_the_projects_requirements(architecture: str, prefix: str):
     """If this fails, run `scripts/package lock`."""
     lines = (slot.LOCKS / f"{prefix}{architecture}.txt").read_text().splitlines()
     have = dict(line.split(" --hash=sha256:")[0].split("==") for line in lines)
-    machine = {"platform_machine": TARGETS[architecture].machine, "python_full_version": f"{PYTHON}.0"}
+    machine = {"platform_machine": AGENT_TARGETS[architecture].machine, "python_full_version": f"{PYTHON}.0"}
     for line in slot.requirements(slot.EXTRAS[prefix]):
         wanted = Requirement(line)
         if wanted.marker is None or wanted.marker.evaluate(machine):
