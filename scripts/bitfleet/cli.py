@@ -1,5 +1,6 @@
 """`bitfleet`: one command for everything. It finds the command that was typed, and imports only that."""
 
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ from typing import Annotated, Any, Final
 import typer
 from typer.main import get_command
 
+from bitfleet.commands import outline
 from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, set_research_apart, with_noun
 from bitfleet.common.entry import fail, importing, replace_unprintable, starting
 from bitfleet.common.installation import is_agent_only
@@ -19,10 +21,11 @@ from bitfleet.edge.cli import run_agent_command
 from bitfleet.errors import Error, as_error
 
 HELP: Final = "Federated learning for Raspberry Pis and Jetsons: one image classifier, as ONNX, within energy budgets."
+_HELP_OPTIONS: Final = ["-h", "--help"]
 _SETTINGS: Final[dict[str, Any]] = {
     "rich_markup_mode": "rich",
     "pretty_exceptions_enable": False,
-    "context_settings": {"help_option_names": ["-h", "--help"]},
+    "context_settings": {"help_option_names": _HELP_OPTIONS},
 }
 USAGE_CODE: Final = 2
 """The exit code of a wrong command line, as in Click."""
@@ -47,10 +50,14 @@ def find_command(arguments: list[str]) -> Callable[[], object]:
     """Import the command that was typed, and return it ready to run."""
     arguments = with_noun(arguments)
     _redirect(arguments)
-    if not arguments or arguments[0] not in COMMANDS:
-        return partial(_overview(), arguments, prog_name=PROGRAM)
+    if not arguments or arguments[0] not in COMMANDS or _asks_for_help(arguments):
+        return partial(_overview(arguments), arguments, prog_name=PROGRAM)
     word, *rest = arguments
     return partial(command_of(_entry_for(arguments), word).main, rest, prog_name=spell(word))
+
+
+def _asks_for_help(arguments: list[str]) -> bool:
+    return arguments[-1] in _HELP_OPTIONS and outline.is_command(outline.read_outlines(), arguments[:-1])
 
 
 def _entry_for(arguments: list[str]) -> Entry:
@@ -162,15 +169,20 @@ VersionOption = Annotated[
 ]
 
 
-def _overview() -> typer.Typer:
-    """List the commands without importing any, which would take seconds and need every extra."""
+def _overview(arguments: list[str]) -> typer.Typer:
+    """Describe the commands without importing any, which would take seconds and need every extra."""
     app = typer.Typer(help=HELP, no_args_is_help=True, **_SETTINGS)
 
     @app.callback()
     def _program(version: VersionOption = False) -> None:
         pass
 
+    described = _installed() if "_BITFLEET_COMPLETE" in os.environ else arguments[:1]
+    outlines = outline.read_outlines()
     for name in _installed():
         entry = COMMANDS[name]
-        app.command(name, help=entry.summary, rich_help_panel=entry.panel)(lambda: None)
+        if name in described:
+            outline.add_command(app, name, outlines[name], short_help=entry.summary)
+        else:
+            app.command(name, help=entry.summary, rich_help_panel=entry.panel)(lambda: None)
     return app

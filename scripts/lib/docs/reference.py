@@ -1,9 +1,13 @@
 """The pages of the reference that have generated parts."""
 
+import json
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from bitfleet.cli import command_of
+from bitfleet.commands import outline
+from bitfleet.commands.table import COMMANDS
 from docs import commands, http_api, permissions, python_api, settings
 from docs.markdown import MANUAL, filled
 
@@ -23,3 +27,11 @@ def generated() -> Iterator[tuple[Path, str]]:
     for name, parts in PAGES.items():
         page = (FOLDER / name).read_text(encoding="utf-8")
         yield FOLDER / name, filled(page, parts(page))
+    yield outline.FILE.resolve(), _outlines()
+
+
+def _outlines() -> str:
+    """Return the source of help and completion, with a line for each command."""
+    found = {word: outline.outline_of(command_of(entry, word)) for word, entry in COMMANDS.items()}
+    lines = (f'"{word}": {json.dumps(each, ensure_ascii=False, default=str)}' for word, each in found.items())
+    return "{\n" + ",\n".join(lines) + "\n}\n"

@@ -86,6 +86,8 @@ MODULES: Final = (
     "pickled_names.py",
     "selection.py",
     "commands/__init__.py",
+    "commands/outline.json",
+    "commands/outline.py",
     "commands/table.py",
     "commands/with_model.py",
 )
