@@ -117,7 +117,7 @@ INLINE size_t pixels_in(const Axis *axis, size_t mean) { return start_of(axis, m
 
 /* ---- the loops, which the compiler vectorizes ---- */
 
-/* Pillow's division. */
+/* The division of Pillow 13.0. */
 INLINE uint8_t mean_of(uint32_t sum, size_t count) { return (uint8_t)(sum * ((1 << MEAN_BITS) / (uint32_t)count) >> MEAN_BITS); }
 
 /* Applies `mean_of` to LANES sums. The first two ways give the same, and stay in 16 bits. */

@@ -3,7 +3,7 @@
 It averages blocks of pixels before the bicubic filter, and converts and turns only the small result. That differs
 slightly from the result of `datasets.fit`, whose exact pixels stored features and sums depend on.
 
-The kernel in `_shrink.c` gives the same pixels as the plain version here, which uses NumPy and Pillow.
+The kernel in `_shrink.c` is within two levels of the plain version here, which uses NumPy and Pillow.
 """
 
 import os
