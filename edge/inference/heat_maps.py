@@ -20,7 +20,7 @@ from typing import Final
 
 import numpy as np
 import numpy.typing as npt
-from PIL import Image
+from PIL import Image, ImageOps
 
 from bitfleet.edge.inference.runtime import Serving
 from bitfleet.edge.inference.session import (
@@ -181,9 +181,9 @@ def read_for_drawing(read: Read, input_shape: Shape, pixels: int = DRAWN_PIXELS)
 def draw(cells_HW: Values, grey: Image.Image) -> Image.Image:
     """Colour the places that add more to the score than the median one: red, and yellow for the most."""
     smooth = np.asarray(Image.fromarray(cells_HW.astype(np.float32)).resize(grey.size, Image.Resampling.BICUBIC))
-    above = (smooth - np.median(smooth)).clip(0)[..., None]
-    heat = above / (above.max() or 1.0)
-    colour = np.array(WARM) + heat**2 * np.subtract(HOT, WARM)
-    opacity = MOST_OPACITY * heat
-    pixels = (1 - opacity) * DIMMING * np.asarray(grey)[..., None] + opacity * colour
-    return Image.fromarray(pixels.astype(np.uint8))
+    above = (smooth - np.median(smooth)).clip(0)
+    heat = Image.fromarray((above / (above.max() or 1.0) * 255).astype(np.uint8))
+    colour = ImageOps.colorize(heat.point(lambda value: value**2 / 255), WARM, HOT)
+    opacity = heat.point(lambda value: MOST_OPACITY * value)
+    dimmed = grey.point(lambda value: DIMMING * value).convert("RGB")
+    return Image.composite(colour, dimmed, opacity)
