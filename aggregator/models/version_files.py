@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
@@ -15,6 +16,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from bitfleet.aggregator.models import backbone, test_pictures
 from bitfleet.aggregator.models.test_pictures import LabelledPictures
@@ -29,7 +31,7 @@ from bitfleet.export.pictures import resized
 from bitfleet.export.reference import IntegerNetwork
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import ridge
-from bitfleet.protocol.classifier.regions import noise_pictures
+from bitfleet.protocol.classifier.regions import OF_RANDOM_PIXELS, noise_pictures
 from bitfleet.protocol.model import patch
 from bitfleet.protocol.model.precision import Precision, UInt8
 
@@ -207,17 +209,20 @@ def feature_scale(context: JobContext, row: Model) -> FeatureScale:
     if scale is None:
         integers = context.models.read(digest)
         precision = backbone.precision_at(row)
-        scale = FeatureScale(backbone.features_step(integers, precision), _noise_codes(integers, precision))
+        codes = cache.cached(cache.key_of("noise", digest, row.rung), partial(_noise_codes, integers, precision))
+        noise_NI = np.frombuffer(codes, np.uint8).reshape(2 * OF_RANDOM_PIXELS, -1)
+        scale = FeatureScale(backbone.features_step(integers, precision), noise_NI)
         if len(_SCALES) >= KEPT_SCALES:
             _SCALES.clear()
         _SCALES[digest, row.rung] = scale
     return scale
 
 
-def _noise_codes(integers: GlobalModel, precision: Precision) -> UInt8:
+def _noise_codes(integers: GlobalModel, precision: Precision) -> bytes:
     """Return the feature codes [N, I] of pictures of noise, which show how far away unrelated pictures are."""
     network = IntegerNetwork.of(integers.network, precision, integers.tensors(precision))
     features = network.architecture.layers[-1].inputs[0]
     pictures_NCHW = noise_pictures(network.architecture.input_shape)
     with one_thread():
-        return np.array([network.activations(each[None])[features].ravel() for each in pictures_NCHW], np.uint8)
+        codes = [network.activations(each[None])[features].ravel() for each in pictures_NCHW]
+    return np.array(codes, np.uint8).tobytes()

@@ -20,7 +20,7 @@ from bitfleet.export.graph import float_numbers
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.model.architecture import Architecture, Role, Shape, Tensors
-from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.initial import initial_layer
 from bitfleet.protocol.model.precision import FP32, Float32
 from bitfleet.protocol.networks import resnet18
 from bitfleet.protocol.networks.spec import CLASSIFIER
@@ -86,7 +86,7 @@ def adopt(
     places = find_networks(named, state_dict)
     arrays = network_at(named, places.taken, classifier=classes is None)
     architecture = recognise(arrays, input_shape or found.input_shape, preprocessing.zero, classes, crop)
-    tensors = {} if classes is None else initial_tensors(architecture, FP32, SEED)
+    tensors = {} if classes is None else initial_layer(architecture, CLASSIFIER, SEED)
     for spec in architecture.tensors(FP32):
         if classes is None or spec.owner != CLASSIFIER:
             tensors[spec.name] = as_float32(arrays, foreign_name(architecture, spec))

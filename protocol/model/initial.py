@@ -22,6 +22,16 @@ NESTED_FIT_BITS: Final = 4
 _ONES: Final = frozenset({Role.GAMMA, Role.VARIANCE})
 
 
+def initial_layer(architecture: Architecture, layer: str, seed: int) -> Tensors:
+    """Initialize one layer at full precision."""
+    rng = np.random.default_rng(seed)
+    tensors: Tensors = {}
+    for spec in architecture.tensors(FP32):
+        if spec.owner == layer:
+            tensors[spec.name] = _fresh(architecture, spec, tensors, rng)
+    return tensors
+
+
 def initial_tensors(architecture: Architecture, precision: Precision, seed: int) -> Tensors:
     """Initialize a model: the shared tensors and the profile of `precision`.
 

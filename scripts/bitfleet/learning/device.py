@@ -5,6 +5,7 @@ Fine-tuning is deterministic. A later call is offered the same rounds, and answe
 
 import json
 import re
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
@@ -19,6 +20,7 @@ from bitfleet import datasets, edge
 from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.jobs.pretrained.cache import CachedResults
 from bitfleet.common.files.cache import WORK
+from bitfleet.datasets.captures import LOOKS_FILE
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import in_fleet
 from bitfleet.datasets.stamps import STAMP_BYTES
@@ -71,7 +73,9 @@ class RememberingDevice(LoneDevice):
 
     def _compute(self, request: TrainingRequest | FeaturesRequest, threads: int) -> TrainingResult:
         if isinstance(request, FeaturesRequest):
-            with self._features_kept(FeatureModel(request.model), request.result.parent, str(request.data)):
+            folder = request.result.parent
+            pictures = str(request.data)
+            with self._features_kept(FeatureModel(request.model), folder, pictures), _looks_kept(folder, pictures):
                 return super()._compute(request, threads)
         key = _training_key(request)
         if (stored := LEARNED.get(key)) is not None:
@@ -148,6 +152,20 @@ class RememberingDevice(LoneDevice):
         finally:
             with suppress(OSError):
                 _save(file.path, len(head), key)
+
+
+@contextmanager
+def _looks_kept(folder: Path, pictures: str) -> Iterator[None]:
+    """The thumbnails that group pictures would otherwise take a decoding of each old picture."""
+    file = folder / LOOKS_FILE
+    key = _work_key("looks", *time.tzname, pictures.encode(errors="surrogateescape"))
+    if not file.exists():
+        file.write_bytes(LEARNED.get(key) or b"")
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            _save(file, 0, key)
 
 
 def _save(file: Path, head_bytes: int, key: str) -> None:
