@@ -8,7 +8,10 @@ Shapes: S samples, C channels, A axes.
 
 import re
 from collections.abc import Sequence
+from functools import partial
+from hashlib import sha256
 from math import ceil
+from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -30,6 +33,8 @@ from bitfleet.protocol.networks.spec import LAYOUT
 PICTURES: Final = 16
 REACH: Final = 3.0
 """The features' range covers this many standard deviations of the first axis, on either side of its mean."""
+SHIPPED: Final = Path(__file__).with_name("layouts")
+"""The projections of the pinned networks, which take seconds to compute, by the digests of their inputs."""
 _WEIGHT: Final = f"{LAYOUT}.{Role.WEIGHT}"
 _BIAS: Final = f"{LAYOUT}.{Role.BIAS}"
 
@@ -66,14 +71,26 @@ def with_layout(weights: Weights) -> Weights:
 
 
 def _cached_projection(network: Architecture, tensors: Tensors) -> Tensors:
-    def compute() -> bytes:
-        with one_thread():
-            return b"".join(values.tobytes() for values in _projection(network, tensors).values())
-
-    key = cache.key_of("layout", network.spec, *(np.ascontiguousarray(values).data for values in tensors.values()))
-    values = np.frombuffer(cache.cached(key, compute), np.float32).copy()
+    shipped = _shipped_file(network, tensors)
+    if shipped.is_file():
+        stored = shipped.read_bytes()
+    else:
+        stored = cache.cached(cache.key_of("layout", shipped.stem), partial(_projection_bytes, network, tensors))
+    values = np.frombuffer(stored, np.float32).copy()
     weight = tensors[_WEIGHT]
     return {_WEIGHT: values[: weight.size].reshape(weight.shape), _BIAS: values[weight.size :]}
+
+
+def _shipped_file(network: Architecture, tensors: Tensors) -> Path:
+    inputs = sha256(network.spec.encode())
+    for each in tensors.values():
+        inputs.update(np.ascontiguousarray(each).data)
+    return SHIPPED / f"{inputs.hexdigest()}.f32"
+
+
+def _projection_bytes(network: Architecture, tensors: Tensors) -> bytes:
+    with one_thread():
+        return b"".join(values.tobytes() for values in _projection(network, tensors).values())
 
 
 def _projection(network: Architecture, tensors: Tensors) -> Tensors:
