@@ -3,7 +3,7 @@
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
@@ -169,7 +169,7 @@ VersionOption = Annotated[
 ]
 
 
-def _overview(arguments: list[str]) -> typer.Typer:
+def _overview(arguments: Sequence[str] = ()) -> typer.Typer:
     """Describe the commands without importing any, which would take seconds and need every extra."""
     app = typer.Typer(help=HELP, no_args_is_help=True, **_SETTINGS)
 

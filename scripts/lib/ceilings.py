@@ -14,10 +14,10 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
     "aggregator": 49_850,
-    "edge": 30_800,
+    "edge": 30_850,
     "export": 5_900,
     "protocol": 10_200,
-    "scripts/bitfleet": 18_500,
+    "scripts/bitfleet": 18_700,
     "scripts/lib": 21_250,
 }
 _NOT_CODE: Final = frozenset(

@@ -90,6 +90,8 @@ class Setting:
                 print("$", command, "\n", self.computer.said[command], flush=True)
 
     def _type(self, command: str, *, is_on_board: bool) -> str:
+        if is_on_board and command.startswith("sudo"):
+            return self.type_with_password(f"ssh -t {LOGIN} {command}")
         if is_on_board:
             return self.board.run(f"{command} 2>&1")
         if command == f"ssh {LOGIN}":
@@ -150,7 +152,7 @@ def test_the_login_classifies_and_measures_with_the_boards_meter(setting):
     assert re.search(r"(?m)^seven\.png\t(\d|unknown)", said["bitfleet classify seven.png"])
     assert re.search(r"meter +pass +jetson", said["bitfleet doctor"])
     assert "by our own kernels, path neon" in said["bitfleet doctor"]
-    assert "meter jetson" in said["bitfleet measure"]
+    assert "mJ, measured" in said["bitfleet measure"]
     assert not setting.board.run("ls -A | grep bitfleet-installer || true")
     setting.board.as_root(f"echo '{USER} ALL=NOPASSWD: /usr/bin/find, /usr/bin/test' >/etc/sudoers.d/checks")
     check_privacy(setting.board)

@@ -59,7 +59,7 @@ def _function(parameters: list[Outline]) -> Callable[..., None]:
 def _parameter(outline: Outline) -> Parameter:
     kinds: list[Any] = [_TYPES.get(name, str) for name in outline["types"]]
     if "choices" in outline:
-        kinds = [Enum("Choice", {choice: choice for choice in outline["choices"]}, type=str)]  # type: ignore[misc]
+        kinds = [Enum("Choice", {choice: choice for choice in outline["choices"]}, type=str)]
     kind = kinds[0] if len(kinds) == 1 else tuple[*kinds]  # type: ignore[valid-type]
     kind = list[kind] if outline.get("repeats") else kind  # type: ignore[valid-type]
     settings = {key: outline[key] for key in (*_SETTINGS, "min", "max", "formats") if key in outline}
