@@ -22,13 +22,14 @@ main() {
     check_board
     check_camera
     wait_for_others
-    echo "bitfleet: installing the agent"
+    echo "bitfleet: installing the agent, which can take a few minutes"
     install_packages
     replace_environment
     add_gpu_runtime
     join
     prepare_pictures
     [ "${SUDO_USER:-root}" = root ] || usermod --append --groups bitfleet-users "$SUDO_USER"
+    echo "bitfleet: starting the agent"
     systemctl daemon-reload
     systemctl enable --quiet "${STARTED[@]}"
     systemctl restart "${STARTED[@]}" || fail "the agent is installed, but has not started: journalctl -u bitfleet-edge says why"
@@ -87,7 +88,7 @@ install_packages() {
         dpkg --compare-versions "${found#glibc }" ge "$needed" ||
             fail "these packages need glibc $needed, and this board has $found: give 'flash jetson' its USER@HOST, and no --package"
     done
-    SYSTEMD_LOG_LEVEL=warning dpkg --force-confnew --install "$work"/*.deb </dev/null >/dev/null
+    SYSTEMD_LOG_LEVEL=warning dpkg --force-confnew --install "$work"/*.deb </dev/null
     [ -z "$RELEASE_KEY" ] || echo "$RELEASE_KEY" >/etc/bitfleet/release.pub
 }
 
@@ -132,7 +133,7 @@ add_gpu_runtime() {
 join() {
     systemctl stop bitfleet-edge.service
     (umask 077 && printf '%s' "$BOOT_FILE" >"$work/bitfleet.toml")
-    bitfleet agent first-boot --config "$SETTINGS" --boot "$work"
+    bitfleet agent first-boot --config "$SETTINGS" --boot "$work" >/dev/null
 }
 
 # The camera's unit cannot write to home folders, unless they are named.
