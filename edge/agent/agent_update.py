@@ -67,6 +67,8 @@ def read_key(path: Path) -> VerifyKey:
     """The public half of the release key, in hex. Raises BundleRejected if it is missing or damaged."""
     try:
         return VerifyKey(bytes.fromhex(text_of(path.read_bytes())))
+    except FileNotFoundError as error:
+        raise BundleRejected(f"it has no release key in {path}") from error
     except (OSError, ValueError, ProtocolError) as error:
         raise BundleRejected(f"release key {path}: {error}; expected 64 hexadecimal digits") from error
 

@@ -185,8 +185,8 @@ def check_waiting() -> Finding:
         line = waiting_file().read_text(encoding="utf-8").strip()
     except FileNotFoundError:
         return passed("for nothing")
-    except OSError as error:
-        return warning(str(error), f"run as root: sudo {spell('doctor')}")
+    except OSError:
+        return warning("the agent is waiting for something", f"'sudo {spell('doctor')}' says for what")
     return warning(line, "see the failed checks")
 
 
@@ -476,7 +476,9 @@ def check_agent(launch: Launch, release_key: Path) -> Finding:
     """Does the device accept agent updates, and did the last one work? The current agent runs either way."""
     found = agent_info(Slots(launch), release_key)
     if not found.build:
-        return warning(found.failure, "install the package with a release key, or update it only with apt")
+        return warning(
+            found.failure, "to allow them, give --release-key to 'bitfleet flash', or to the package's build"
+        )
     if found.failure:
         advice = f"the previous agent is running; retry with '{spell('agents resume VERSION')}' on the aggregator"
         return warning(f"a newer one failed here: {found.failure}", advice)

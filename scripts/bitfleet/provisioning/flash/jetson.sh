@@ -54,11 +54,12 @@ check_camera() {
     auto) ! compgen -G '/dev/v4l/by-id/*-video-index0' >/dev/null || return 0 ;; # a USB camera
     *) return 0 ;;
     esac
+    local advice="on the board (that may upgrade its kernel), attach a USB camera, or leave out --camera"
     command -v gst-inspect-1.0 >/dev/null ||
-        fail "the Jetson's camera needs GStreamer: install gstreamer1.0-tools and nvidia-l4t-gstreamer, or attach a USB camera"
+        fail "the Jetson's camera needs GStreamer: install gstreamer1.0-tools and nvidia-l4t-gstreamer $advice"
     for element in nvarguscamerasrc nvvidconv; do
         gst-inspect-1.0 "$element" &>/dev/null ||
-            fail "the Jetson's camera needs $element: install nvidia-l4t-gstreamer, or attach a USB camera"
+            fail "the Jetson's camera needs $element: install nvidia-l4t-gstreamer $advice"
     done
 }
 
