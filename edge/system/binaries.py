@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import distributions
 from importlib.util import find_spec
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -80,12 +81,11 @@ def processor(cpuinfo: Path = CPUINFO) -> Processor:
 def onnxruntime_builds() -> list[str]:
     """List the installed packages of ONNX Runtime. Its builds for accelerators have names of their own.
 
-    Only those in the folder that it is loaded from count. A Jetson keeps the CPU's build in another.
+    Only those in the same folder as the first count. A Jetson keeps the CPU's build in another.
     """
-    spec = find_spec("onnxruntime")
-    folders = [str(Path(spec.origin).parents[1])] if spec and spec.origin else []
     names = "onnxruntime-gpu", "onnxruntime-openvino", "onnxruntime"
-    return [name for name in names if any(distributions(name=name, path=folders))]
+    folders = {name: each.locate_file("") for name in names for each in islice(distributions(name=name), 1)}
+    return [name for name, folder in folders.items() if folder == next(iter(folders.values()))]
 
 
 @cache

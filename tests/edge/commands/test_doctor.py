@@ -299,8 +299,11 @@ def test_a_camera_that_has_not_stored_a_picture_yet_is_not_a_failure(member: Con
 
 
 def test_two_builds_of_onnxruntime_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "overwrite" not in check_runtime().detail
-    (record := tmp_path / "onnxruntime_openvino-1.24.1.dist-info").mkdir()
-    (record / "METADATA").write_text("Name: onnxruntime-openvino\nVersion: 1.24.1\n")
-    monkeypatch.syspath_prepend(tmp_path)
+    for name in ("onnxruntime-openvino", "onnxruntime"):
+        assert "overwrite" not in check_runtime().detail, "those in different folders do not"
+        folder = tmp_path / name
+        for each in {"onnxruntime-openvino", name}:
+            (record := folder / f"{each.replace('-', '_')}-1.24.1.dist-info").mkdir(parents=True)
+            (record / "METADATA").write_text(f"Name: {each}\nVersion: 1.24.1\n")
+        monkeypatch.syspath_prepend(folder)
     assert check_runtime().advice.endswith("install only onnxruntime-openvino")

@@ -139,7 +139,7 @@ def test_a_device_without_a_release_key_accepts_nothing_and_says_so(board: Board
     agent_info = board.updater().agent_info
     assert agent_info.build == ""
     assert str(board.release_key) in agent_info.failure
-    assert "No such file" in agent_info.failure
+    assert "it has no release key" in agent_info.failure
 
 
 def test_the_doctor_reports_the_outcome_of_agent_updates(board: Board) -> None:
