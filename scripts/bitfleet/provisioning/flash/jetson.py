@@ -107,7 +107,7 @@ def logged_in(destination: str) -> Iterator[Remote]:
         raise FlashError("the program ssh is not installed: on Debian, apt-get install openssh-client")
     with temporary_folder(Path("/tmp")) as folder:  # noqa: S108 (the path of a socket is limited to about 100 bytes)
         ssh = ("ssh", "-o", f"ControlPath={folder}/socket", "-o", f"ServerAliveInterval={ALIVE_S}")
-        sharing = ("-o", "ControlMaster=yes", "-o", "ControlPersist=60")
+        sharing = ("-o", "ControlMaster=yes", "-o", "ControlPersist=30m")  # longer than a build
         if subprocess.run([*ssh, *sharing, "-n", "--", destination, "true"], check=False).returncode:
             raise FlashError(f"{destination}: cannot log in: check that 'ssh {destination}' works")
         try:
