@@ -388,7 +388,7 @@ def _without_gpu_runtime(unused: str) -> Finding:
         return passed(f"{unused}: before JetPack 7, there is no ready-made runtime for it")
     advice = "install onnxruntime-gpu in place of onnxruntime; see docs/guides/accelerators.md"
     if sys.prefix == JETSON_PYTHON:
-        advice = "install nvidia-jetpack, and run 'bitfleet flash jetson' again while the board has internet"
+        advice = f"install nvidia-jetpack here, and repeat '{spell('flash jetson')}' on the aggregator"
     return warning(f"{unused}: this build of ONNX Runtime has no provider for it", advice)
 
 
@@ -476,9 +476,7 @@ def check_agent(launch: Launch, release_key: Path) -> Finding:
     """Does the device accept agent updates, and did the last one work? The current agent runs either way."""
     found = agent_info(Slots(launch), release_key)
     if not found.build:
-        return warning(
-            found.failure, "to allow them, give --release-key to 'bitfleet flash', or to the package's build"
-        )
+        return warning(found.failure, "to allow them, flash the board or build its package with --release-key")
     if found.failure:
         advice = f"the previous agent is running; retry with '{spell('agents resume VERSION')}' on the aggregator"
         return warning(f"a newer one failed here: {found.failure}", advice)

@@ -58,7 +58,7 @@ def every_text() -> list[tuple[str, str]]:
     for path in (path for package in PACKAGES for path in sorted((ROOT / package).rglob("*"))):
         if path.suffix == ".py":
             lines = texts(ast.parse(path.read_text()))
-        elif path.suffix in PAGES:
+        elif path.suffix in PAGES and path.name != "outline.json":  # its texts are checked in their sources
             lines = enumerate(path.read_text().splitlines(), 1)
         else:
             continue
