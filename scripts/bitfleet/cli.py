@@ -178,11 +178,10 @@ def _overview(arguments: Sequence[str] = ()) -> typer.Typer:
         pass
 
     described = _installed() if "_BITFLEET_COMPLETE" in os.environ else arguments[:1]
-    outlines = outline.read_outlines()
     for name in _installed():
         entry = COMMANDS[name]
         if name in described:
-            outline.add_command(app, name, outlines[name], short_help=entry.summary)
+            outline.add_command(app, name, outline.read_outlines()[name], short_help=entry.summary)
         else:
             app.command(name, help=entry.summary, rich_help_panel=entry.panel)(lambda: None)
     return app

@@ -7,6 +7,7 @@ import json
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from enum import Enum
+from functools import cache
 from inspect import Parameter, Signature
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -21,6 +22,7 @@ _SETTINGS: Final = ("help", "metavar", "envvar", "show_default", "rich_help_pane
 Outline = Mapping[str, Any]
 
 
+@cache
 def read_outlines() -> dict[str, Outline]:
     outlines: dict[str, Outline] = json.loads(FILE.read_bytes())
     return outlines
@@ -39,24 +41,24 @@ def add_command(app: typer.Typer, name: str, outline: Outline, **settings: Any) 
     """Add a command or a noun that has the outline's options, and does nothing."""
     settings = {"help": outline["help"], "rich_help_panel": outline.get("rich_help_panel")} | settings
     if "commands" not in outline:
-        app.command(name, **settings)(_function(outline["parameters"]))
+        app.command(name, **settings)(_stub_with_parameters(outline["parameters"]))
         return
     app.add_typer(noun := typer.Typer(), name=name, **settings)
     for verb, inner in outline["commands"].items():
         add_command(noun, verb, inner)
 
 
-def _function(parameters: list[Outline]) -> Callable[..., None]:
+def _stub_with_parameters(parameters: list[Outline]) -> Callable[..., None]:
     def command(**_: object) -> None:
         pass
 
-    signature = [_parameter(each) for each in parameters]
+    signature = [_declared_parameter(each) for each in parameters]
     command.__signature__ = Signature(signature)  # type: ignore[attr-defined]
     command.__annotations__ = {each.name: each.annotation for each in signature}
     return command
 
 
-def _parameter(outline: Outline) -> Parameter:
+def _declared_parameter(outline: Outline) -> Parameter:
     kinds: list[Any] = [_TYPES.get(name, str) for name in outline["types"]]
     if "choices" in outline:
         kinds = [Enum("Choice", {choice: choice for choice in outline["choices"]}, type=str)]

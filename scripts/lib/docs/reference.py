@@ -27,10 +27,10 @@ def generated() -> Iterator[tuple[Path, str]]:
     for name, parts in PAGES.items():
         page = (FOLDER / name).read_text(encoding="utf-8")
         yield FOLDER / name, filled(page, parts(page))
-    yield outline.FILE.resolve(), _outlines()
+    yield outline.FILE.resolve(), _outline_file_text()
 
 
-def _outlines() -> str:
+def _outline_file_text() -> str:
     """Return the source of help and completion, with a line for each command."""
     found = {word: outline.outline_of(command_of(entry, word)) for word, entry in COMMANDS.items()}
     lines = (f'"{word}": {json.dumps(each, ensure_ascii=False, default=str)}' for word, each in found.items())

@@ -32,7 +32,7 @@ def _cache() -> Path:
 def obtain(given: Sequence[Path], on_step: Callable[[str], object], target: Target = TARGET) -> list[Path]:
     """Return the packages that were named, as files or as a release's folder. Without any, find or build one."""
     found = [_in_folder(path, target) if path.is_dir() else path for path in given]
-    found = found or [_existing(debian.name_of(target)) or build(_cache(), None, on_step, target)]
+    found = found or [_built_earlier(debian.name_of(target)) or build(_cache(), None, on_step, target)]
     for package in found:
         check_package(package)
         _check_sum(package)
@@ -43,7 +43,7 @@ def jetson_package(given: Sequence[Path], on_step: Callable[[str], object], targ
     """Return the package that a Jetson needs beside the agent's. It may lie next to one of those that are `given`."""
     name = jetson.name_of(target)
     beside = (path.with_name(path.name.replace("-edge_", "-jetson_")) for path in given if "-edge_" in path.name)
-    if found := next(filter(Path.is_file, beside), None) or _existing(name):
+    if found := next(filter(Path.is_file, beside), None) or _built_earlier(name):
         check_package(found)
         return found
     on_step("fetching Python for the Jetson")
@@ -60,7 +60,7 @@ def _in_folder(folder: Path, target: Target) -> Path:
             raise FlashError(f"--package {folder}: {len(several)} packages for {target.name}: expected one")
 
 
-def _existing(name: str) -> Path | None:
+def _built_earlier(name: str) -> Path | None:
     is_exact = "+" not in source.version()  # otherwise the version does not tell which files a package has
     places = (folder / name for folder in _places()) if is_exact else ()
     return next(filter(Path.is_file, places), None)
