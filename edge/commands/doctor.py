@@ -386,7 +386,7 @@ def check_model(config: Config) -> Finding:
 def _without_gpu_runtime(unused: str) -> Finding:
     if _is_before_jetpack_7():
         return passed(f"{unused}: before JetPack 7, there is no ready-made runtime for it")
-    advice = "install onnxruntime-gpu in place of onnxruntime; see docs/guides/accelerators.md"
+    advice = "install onnxruntime-gpu in place of onnxruntime; see docs/guides/agent.md"
     if sys.prefix == JETSON_PYTHON:
         advice = f"install nvidia-jetpack here, and repeat '{spell('flash jetson')}' on the aggregator"
     return warning(f"{unused}: this build of ONNX Runtime has no provider for it", advice)

@@ -20,7 +20,7 @@ def first_column(markdown: str) -> set[str]:
 
 
 def test_every_kind_of_problem_is_listed() -> None:
-    listed = first_column((ROOT / "docs/reference/problems.md").read_text())
+    listed = first_column((ROOT / "docs/guides/troubleshoot.md").read_text())
     assert listed - {"kind"} == set(Kind)
 
 
@@ -30,5 +30,5 @@ def test_every_metric_is_listed(tmp_path: Path) -> None:
         metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0)
         ours = [each for each in metrics.registry.collect() if each.name.startswith(PREFIX)]
     served = {f"{each.name}_total" if each.type == "counter" else each.name for each in ours}
-    listed = first_column(section("docs/reference/monitoring.md", "Metrics"))
+    listed = first_column(section("docs/guides/monitor.md", "Metrics"))
     assert {PREFIX + name for name in listed} == {name for name in served if not name.endswith("_created")}

@@ -61,7 +61,7 @@ def test_plain_onnx_runtime_finds_the_same_pictures_unknown(tmp_path, monkeypatc
     regions = regions_of(Path("models/model-tensorrt.classifier.npz"))
     for pixels_CHW, answer in ((known[0], "flower"), (blue, "unknown")):
         Image.fromarray(pixels_CHW.transpose(1, 2, 0)).save("photo.jpg", "PNG")
-        exec(program("docs/reference/targets.md", "predict.py"), target := {})
+        exec(program("docs/reference/runtimes.md", "predict.py"), target := {})
         (closest,) = capsys.readouterr().out.split()
         is_unknown = all(names["is_outside"](target["features"], region) for region in regions)
         assert ("unknown" if is_unknown else closest) == answer

@@ -123,7 +123,7 @@ def test_an_older_database_gets_a_history_from_its_rounds(trained: Fleet) -> Non
 
 
 def test_a_row_is_small(fleet: Fleet) -> None:
-    """As docs/reference/monitoring.md says, for 672 hours and 365 days."""
+    """As docs/guides/monitor.md says, for 672 hours and 365 days."""
     before, rows = fleet.shared.store.database.size_bytes, 5000
     with fleet.shared.store.transaction() as session:
         energies = {name: 1234.5 for name in history.FIGURES if name.endswith("modelled_mj")}

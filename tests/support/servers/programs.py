@@ -99,7 +99,7 @@ def _is_mosquitto_confined() -> bool:
 
 def _why_missing(program: str) -> str:
     if program == "mosquitto" and _is_mosquitto_confined():
-        return "mosquitto cannot start here: see docs/reference/brokers.md"
+        return "mosquitto cannot start here: see docs/guides/secure.md"
     return f"{program} is not installed"
 
 
