@@ -123,15 +123,12 @@ def test_training_steps_at_two_precisions(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-def test_two_runs_of_the_same_model_show_no_difference(tmp_path: Path, models: list[Path]) -> None:
-    """Noise on a busy machine occasionally looks like a difference, so the test tries twice."""
-    runs, out = [tmp_path / "a.json", tmp_path / "b.json"], tmp_path / "compared.json"
-    for _ in range(2):
-        for run in runs:
-            edge("measure", models[1], *SHORT, "--windows", "6", "--seconds", "0.2", "--json", run, "--state", tmp_path)
-        told = edge("measure", "--compare", *runs, "--json", out, "--state", tmp_path).stdout
-        if "no difference" in told:
-            break
+def test_a_run_shows_no_difference_from_its_copy(tmp_path: Path, models: list[Path]) -> None:
+    """Two real runs may differ by chance. `test_compare.py` checks how often, with seeded noise."""
+    run, copy, out = (tmp_path / name for name in ("run.json", "copy.json", "compared.json"))
+    edge("measure", models[1], *SHORT, "--json", run, "--state", tmp_path)
+    copy.write_bytes(run.read_bytes())
+    told = edge("measure", "--compare", run, copy, "--json", out, "--state", tmp_path).stdout
     (compared,) = json.loads(out.read_bytes())["comparisons"]
     assert (compared["first"], compared["verdict"]) == ("W8A8, batch 1", "no difference")
     assert "no difference" in told
