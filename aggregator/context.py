@@ -360,5 +360,5 @@ class JobContext:
 
     @property
     def on_wire(self) -> str:
-        """The job's name in messages. Empty for the main job, because earlier releases had no others."""
+        """The job's name in messages. Empty for the main job."""
         return "" if self.name == MAIN else self.name

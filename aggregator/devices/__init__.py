@@ -80,7 +80,7 @@ def on_telemetry(device: Device, telemetry: Telemetry, now: float, clock_s: floa
 
 
 def _account(device: Device, telemetry: Telemetry, now: float) -> DeviceReport:
-    """An older agent has no account. If it runs for a while, the newer one later continues from the same totals."""
+    """Telemetry without an account keeps the stored totals, from which a later account continues."""
     before = device.report
     if not telemetry.account.seconds:
         return DeviceReport(account=dict(before.account), account_at=before.account_at, account_since=0.0)

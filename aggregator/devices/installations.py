@@ -43,7 +43,7 @@ def _from_log(
 
 
 def _from_digest(birth: Birth, before: DeviceInfo, sent_at: float) -> Iterator[NewInstallation]:
-    """An earlier agent names only its offered file. If it replaces a later agent, its own file is no longer known."""
+    """A birth without `installations` names only the offered file (BF-310). The device's own file is then unknown."""
     digest = birth.model_digest.hex()
     if digest != before.model_digest or birth.version != before.version:
         yield NewInstallation(sent_at, Cause.REPORTED if digest else Cause.REMOVED, digest)

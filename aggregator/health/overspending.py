@@ -64,8 +64,8 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
             by_cause[cause].append(each.reading.name)
     for cause, names in by_cause.items():
         yield _over_budget(session, cause, tuple(names), used_j.get(names[0], 0.0), now)
-    if older := tuple(each.reading.name for each in budgeted if not each.reading.keeps_budget):
-        yield _older_agents(older)
+    if unenforced := tuple(each.reading.name for each in budgeted if not each.reading.keeps_budget):
+        yield _unenforced_budgets(unenforced)
     if budgeted:
         yield from _large_losses(session, context)
     yield from _of_fleet(session, context)
@@ -150,7 +150,7 @@ def _largest_use(session: JobSession, device: Device, now: float) -> str:
     return f", mainly for {max(uses_j, key=uses_j.__getitem__)}" if spent.total_j else ""
 
 
-def _older_agents(names: tuple[str, ...]) -> Problem:
+def _unenforced_budgets(names: tuple[str, ...]) -> Problem:
     whose = "its energy budget" if len(names) == 1 else "their energy budgets"
     summary = f"{subject(names)} cannot keep {whose}: an agent of an earlier release only runs a model that fits"
     command = spell("agents devices")

@@ -355,7 +355,7 @@ class Job:
 
     @property
     def needs_layout(self) -> bool:
-        """Whether the classifier is solved from features with a layout, which older agents cannot compute."""
+        """Whether the classifier is solved from features with a layout, which needs the capability `rungs`."""
         return self.solves and has_layout(self.network)
 
     @property

@@ -149,7 +149,7 @@ def _secret_at_leaf(secret: str, device: str) -> str:
 
 
 def _is_proven(key: VerifyKey, device: str, secret: str, request: bytes, proof: bytes, signature: bytes) -> bool:
-    """Whether the device signed its request. Older agents sign only certificate requests.
+    """Whether the device signed its request. A `proof` signs only a certificate request (BF-104).
 
     Raises:
         CommandRefused: FORBIDDEN, the signature is not this key's.
@@ -180,7 +180,7 @@ def _holder(session: JobSession, device: str, public_key: bytes) -> Device | App
 def _is_new(fleet: FleetContext, holder: Device | Applicant) -> bool:
     """Whether the device's join token can stand in for a signature, which it can until the device first connects.
 
-    Older agents have no other proof in a fleet without certificates.
+    An agent that sends no `signature` has no other proof in a fleet without certificates.
     """
     return fleet.keyring is None and (isinstance(holder, Applicant) or holder.session < 0)
 

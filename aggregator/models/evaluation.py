@@ -230,7 +230,7 @@ def _validated(session: JobSession, context: JobContext | None, row: Model) -> M
 def _on_devices(session: JobSession, context: JobContext | None, row: Model) -> ModelAccuracy | None:
     """A version without scores has only the reports of the devices that run it.
 
-    Older agents and leaves do not say how a score was validated, but their reports on any version do.
+    A score need not say how it was validated, but the devices' reports on any version do.
     """
     stored = scores.validated_accuracy(row)
     if stored is not None and stored.basis is not Basis.UNKNOWN:

@@ -173,7 +173,7 @@ def holding(session: JobSession, device: Device) -> Pin | None:
 
 
 def is_or_was_pinned(session: JobSession, device: Device) -> bool:
-    """Whether a device may still run the file of a pin. Older agents do not report that."""
+    """Whether a device may still run the file of a pin. Not every agent reports that."""
     if device.pinned_version is not None or device.holds_pin:
         return True
     return has_lost_pin(device.pin, device.group, shared(session))

@@ -321,7 +321,7 @@ def pair_results(one: Results, other: Results) -> tuple[Results, Results]:
     """Return two models' results on the same pictures, for the devices that have measured both.
 
     A fine-tuned model shares only the validation pictures with a pretrained one. Where devices do not report those,
-    as agents of earlier releases do not, their totals have to do. Both parts are empty if no device has measured both.
+    which is optional, their totals have to do. Both parts are empty if no device has measured both.
     """
     on_all = _matched(one, other)
     on_validation = _matched(_validation_part(one), _validation_part(other))

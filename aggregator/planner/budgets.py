@@ -50,7 +50,7 @@ def budget_in_force(operators: str, own: str, own_j: float) -> Budget:
         return Budget.parse(operators)
     try:
         stated = Budget.parse(own)
-    except ValueError:  # an older agent states only joules, and a newer one may know more forms
+    except ValueError:  # an agent may state only joules, or a form that this aggregator does not know
         stated = Budget(joules=own_j)
     return stated if stated.j_per_day else NO_LIMIT
 
@@ -86,7 +86,10 @@ def sleeps(device: DeviceState) -> bool:
 
 
 def idle_j(device: DeviceState) -> float:
-    """Return a day's idle power, with an older agent's overhead. Without an account, the board is assumed to be on."""
+    """Return a day's idle power, with the overhead of an agent that lacks `keeps-budget`.
+
+    Without an account, the board is assumed to be on.
+    """
     report = device.report
     info = device.info_or_blank
     if not report.idle_j_per_day or (info.idle_w and not sleeps(device)):
@@ -232,7 +235,7 @@ def spare_j(device: DeviceState) -> float | None:
         return None
     day = planned_day(device) or idle_day(device)
     is_uncounted = not (keeps_budget(device) or budget.includes_idle)
-    overhead_j = device.report.overhead_j_per_day if is_uncounted else 0.0  # an older agent's plan lacks it
+    overhead_j = device.report.overhead_j_per_day if is_uncounted else 0.0  # such an agent's plan lacks it
     return max(0.0, device.info_or_blank.budget_share * budget.j_per_day - day.waiting_j - day.pictures_j - overhead_j)
 
 

@@ -386,7 +386,7 @@ class DeviceChoice(Record):
         is_untimed: whether its rung under a pin is a guess, and is chosen again once it has timed a model.
         pinned_to: the version of the pin under which its rung was chosen.
         backends: the backend for each precision; `backend` is that of the chosen one.
-        most_per_day: how many pictures its camera can afford; 0 for all. Only older agents take it as a limit.
+        most_per_day: how many pictures its camera can afford; 0 for all. It limits agents without `keeps-budget`.
         program, fleet: the solver's result and the fleet's limits, if devices were decided together.
     """
 

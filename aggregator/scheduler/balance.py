@@ -69,11 +69,11 @@ class Reading(NamedTuple):
 
 
 def used_joules(session: JobSession, readings: Iterable[Reading], now: float) -> dict[str, float]:
-    """Return what counts against each budget, where that is known: the device's figure, or an older agent's ledger."""
+    """Return what counts against each budget, where that is known: the device's figure, or else the ledger's."""
     limited = [each for each in readings if not each.budget.is_mains]
-    older = [each for each in limited if not each.keeps_budget]
+    unenforced = [each for each in limited if not each.keeps_budget]
     own_j = {each.name: each.used_j for each in limited if each.keeps_budget and each.is_current(now)}
-    spent = counted(session, older, energy_ledger.today_since(now))
+    spent = counted(session, unenforced, energy_ledger.today_since(now))
     return own_j | {name: each.total_j for name, each in spent.items()}
 
 
@@ -92,7 +92,7 @@ def counted(session: JobSession, readings: Collection[Reading], since: float) ->
 
 
 def used_per_day(session: JobSession, devices: Iterable[Device], now: float) -> dict[str, float]:
-    """Return the total of each device's used day, where that is known. An older agent reports only its rounds."""
+    """Return the total of each device's used day, where that is known. Without `keeps-budget`, only rounds count."""
     readings = [(each, Reading.of(each)) for each in devices]
     found = used_joules(session, (reading for _, reading in readings if not reading.keeps_budget), now)
     for device, reading in readings:

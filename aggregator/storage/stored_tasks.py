@@ -108,7 +108,7 @@ def is_score_for(backbone: str) -> columns.Condition:
 
 
 class ScoreTask(NamedTuple):
-    """What a score was measured on. Older agents do not report the `validation_accuracy` (BF-155)."""
+    """What a score was measured on. Reporting the `validation_accuracy` is optional (BF-155)."""
 
     version: int
     source: str

@@ -131,7 +131,7 @@ class Reporter:
         return sent + self._link.sent_bytes, received + self._link.received_bytes + fetched
 
     def set_interval(self, telemetry_s: float) -> None:
-        """Use the interval that the aggregator requests. Older aggregators send 0, which means the default."""
+        """Use the interval that the aggregator requests. 0 means the default (BF-125)."""
         self._interval_s = telemetry_s or TELEMETRY_S
 
     def repeat_error(self) -> None:

@@ -44,7 +44,7 @@ def _file(state_dir: Path) -> Path:
 
 
 def _frame_file(state_dir: Path) -> Path:
-    """Earlier releases reject a status with a field that they do not know."""
+    """A file of its own, since the agent that runs after a failed update may reject a status with unknown fields."""
     return state_dir / CAMERA_FOLDER / "frame-mj"
 
 

@@ -1,6 +1,6 @@
 """The join request exchanges a token and public key for the fleet's name, the aggregator's key and the broker URL.
 
-    POST <aggregator>/api/v1/join {"device", "public_key" (hex), "token", "signature"; over https "request", "proof"}
+    POST <aggregator>/api/v1/join {"device", "public_key" (hex), "token", "signature"; over https "request"}
     201 {"fleet", "server_key" (hex), "broker"; over https "ca", "certificate", "broker_trust"}
     202 an operator has to approve the device · problem+json otherwise
 
@@ -33,7 +33,7 @@ from bitfleet.edge.settings.checks import ConfigError
 from bitfleet.edge.settings.config import Config, default_device, default_state_dir
 from bitfleet.edge.storage.files import INSTALLED_STATE
 from bitfleet.protocol.errors import NeedsPerson
-from bitfleet.protocol.wire.membership import join_bytes, proof_bytes
+from bitfleet.protocol.wire.membership import join_bytes
 from bitfleet.protocol.wire.signing import SigningKey
 
 TIMEOUT_S: Final = 15.0
@@ -113,11 +113,8 @@ def _signed(device: str, key: SigningKey, token: str = "", request: bytes = b"")
         "token": token,
         "signature": key.sign(join_bytes(device, token, request)).hex(),
     }
-    if request:  # older aggregators only check `proof`
-        body |= {
-            "request": base64.b64encode(request).decode(),
-            "proof": key.sign(proof_bytes(device, request)).hex(),
-        }
+    if request:
+        body["request"] = base64.b64encode(request).decode()
     return body
 
 

@@ -181,8 +181,8 @@ class Residuals:
 
 # --- A residual at one byte per weight ---
 # That spares an SD card three quarters of the writing, and suits fine-tuning, which takes a few rounds. From scratch, a
-# residual collects tiny changes over hundreds of rounds, which rounding would lose. The arrays have new names, so an
-# older agent finds no residual in them.
+# residual collects tiny changes over hundreds of rounds, which rounding would lose. The arrays have their own names,
+# so an agent that cannot read them, as after a failed update, finds no residual.
 
 _CODES: Final = "codes:"
 _UNITS: Final = "units:"

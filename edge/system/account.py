@@ -9,7 +9,7 @@ until it is synced too; then they swap. So a save wears one page of the card, an
 The account keeps its own time, because the wall clock of a board may jump by years (`_passed`).
 
 It also holds the credit of the device's budget, so that all processes spend from the same one, and counts of its
-model's answers. Earlier releases ignore those, and drop them when they save.
+model's answers. The agent that runs after a failed update may drop those when it saves.
 """
 
 import json

@@ -19,7 +19,7 @@ FEW_BITS_RATES: Final = {1: 7.0, 2: 3.5, 3: 1.75, 4: 2.5}
 At four bits, twice this rate helps on digits, but spoils the features for everyday objects.
 """
 MOST_RAISED_RATE: Final = 0.015
-"""Signs diverge at 0.04. Aggregators of earlier releases offer a rate that they have raised already."""
+"""Signs diverge at 0.04. The offered rate may be high already, and is then raised less or not at all."""
 CENTRES_RATE: Final = 5.0
 """The factor on Adam's rate for weights if only centres train, which then have to move further."""
 WEIGHT_DECAY: Final = 5e-4

@@ -6,7 +6,7 @@ holds back, and the fleet uses their mean.
 
 **Unknown** pictures often get a high softmax, so they are recognized by their features (`regions`).
 
-**Centres** are the weaker test of earlier releases, whose agents still get them with new files: unknown
+**Centres** are a weaker test, for agents that cannot read regions and for stored files without them: unknown
 pictures are further from every class's mean than labelled pictures are from their own. Fine-tuning pulls the classes
 apart, and new pictures then lie between them, so their middle is a centre too. And noise may end up closer to a class
 than new pictures are, so each centre is moved away from the features of noise, and its limit ends before them.
@@ -216,7 +216,7 @@ def factor_of(facts: Mapping[str, str]) -> float:
 # --- The rule for `unknown` in a model file's metadata ---
 # A picture is unknown if it lies in none of the file's regions.
 #
-# Files of earlier releases have only `Centres`. Newer files have them too while their fleet has earlier agents, but
+# Files of earlier releases have only `Centres`. Newer files have them too while an agent may need them, but
 # never once they are exported: the centre of a class with few pictures reveals those pictures.
 
 _KEYS_OF_CENTRES: Final = (CENTRES, LIMIT, CLASS_LIMITS)

@@ -104,9 +104,9 @@ def in_facts(found: Mapping[str, str]) -> tuple[int, ...]:
 # --- Probes ---
 # These are the sums from which a fleet finds out which turns keep its classes (BF-251).
 #
-# A probe has Σ x for each class and fold, of the plain pictures and under each turn. A picture's fold follows from its
-# pixels, so the total does not depend on how the pictures are divided among devices. It may also say what flipped
-# copies gain in the device's own cross-validation (BF-253).
+# A probe has Σ x for each class and fold of a sample, of the plain pictures and under each turn. A picture's fold
+# follows from its pixels, so it is the same on every device. A probe may also say what flipped copies gain in the
+# device's own cross-validation (BF-253).
 #
 # Layout: as that of feature sums, with `BFTP`, a `ProbeHeader`, and int64[rows, 4, I].
 
@@ -135,7 +135,7 @@ class _MeanGains:
 
 @dataclass(frozen=True, slots=True)
 class ProbeHeader:
-    """The rows, sorted by class and fold. Earlier agents send no gains."""
+    """The rows, sorted by class and fold. The gains are optional."""
 
     rows: tuple[Row, ...] = schema.key(1, schema.Sequence(schema.Record(Row), MAX_CLASSES * PROBE_FOLDS))
     gains: tuple[_MeanGains, ...] = schema.key(

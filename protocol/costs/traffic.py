@@ -145,7 +145,7 @@ WHOLE_BYTES_PER_WEIGHT: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class LabelTraffic:
-    """Sizes for a classifier of this shape. Agents of earlier releases have no patches, except for model files."""
+    """Sizes for a classifier of this shape. Without `has_patches`, only model files are patched."""
 
     features: int
     classes: int

@@ -251,7 +251,7 @@ def peak_bytes(network: Architecture, precisions: tuple[Precision, ...], method:
     # NumPy computes PReLU and signs, and shows float activations to the search for steps, outside the layout.
     largest = 4 * max(prod(layer.out_shape) for layer in network.layers)
     copies = 3 if any(layer.kind is Kind.PRELU for layer in network.layers) else 0
-    has_gradients = planned.keeps_gradients or method.tune  # the aggregator must allow for earlier releases' agents
+    has_gradients = planned.keeps_gradients or method.tune  # not every agent frees them while it fine-tunes
     training = trained * (1 + method.tune + has_gradients) + max(copies, method.base == "qat") * largest * planned.piece
     measuring = max(copies, not precisions[0].is_float) * largest * planned.measured_piece
     return PROCESS_BYTES + whole + scratch + planned.buffer_bytes + max(training, trained + measuring)

@@ -17,7 +17,7 @@ because statistics from the few pictures on a device would undo their training.
 
 `+tune` trains the backbone of a solved classifier: with Adam, on shifted and relit pictures, and without the first
 layer and the classifier. It holds out two folds of pictures to evaluate the result
-(`protocol.classifier.feature_sums`). Aggregators of earlier releases ask for `+body` or `+last` (only the last stage)
+(`protocol.classifier.feature_sums`). An offer may ask for `+body` or `+last` (only the last stage)
 instead, with SGD and random crops.
 
 `+centres` trains only the centre of each filter. In an offer, a method without it trains all weights.

@@ -2,7 +2,7 @@
 
 They appended metadata keys that a file had already, and gave `QLinearConv` one zero point beside a scale for each
 channel. Stored files are named by their digests, so they stay as they are, and are mended on their way out.
-They then also lose the centres that only earlier agents need (`protocol.classifier.confidence`).
+They then also lose the centres that only agents without regions need (`protocol.classifier.confidence`).
 """
 
 from collections.abc import Iterator

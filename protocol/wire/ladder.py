@@ -50,8 +50,8 @@ class LadderListing:
         max_latency_ms: 0 for no limit.
         smallest_budget: the smallest that works, as the aggregator words it; empty if it is unknown.
         rest_mj: what was taken from the budget for each picture besides the network.
-        budget_j: what the total of a file's `day` may be, if it `has_budget`. It replaces `j_per_day` and `rest_mj`,
-            which remain for older agents.
+        budget_j: what the total of a file's `day` may be, if it `has_budget`. An agent that does not read it
+            uses `j_per_day` and `rest_mj`.
     """
 
     files: tuple[TimingFile, ...] = key(1, Sequence(Record(TimingFile), 64))

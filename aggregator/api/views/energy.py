@@ -92,7 +92,7 @@ class DayLine(NamedTuple):
 
 
 def day_table(day: DayView, used_j: float | None) -> Table[DayLine]:
-    """Put the planned parts beside the used ones. An older agent has only `used_j`, the total of those."""
+    """Put the planned parts beside the used ones. An agent without an account has only their total, `used_j`."""
     shown = partial(day_figure, in_wh=day.in_wh)
     lines = []
     for part in day.parts:

@@ -51,7 +51,7 @@ class ClassList:
         return f"labels are numbers on this device: is 0 {first}, 1 {second}, and so on?"
 
     def has_place(self, device: Device) -> bool:
-        """Whether any of the device's classes has a known position. Older agents report no classes and are trusted."""
+        """Whether any of the device's classes has a known position. An agent that reports no classes is trusted."""
         names = own_names(device)
         return bool(match(names, self.names).index) if names else not self.question(device)
 
@@ -67,7 +67,7 @@ class Proposal:
 
     Attributes:
         device: the first of these devices.
-        source: a `ClassSource`; empty for older agents.
+        source: a `ClassSource`; empty if the agent reports none.
         devices: their number.
     """
 

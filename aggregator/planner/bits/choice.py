@@ -196,7 +196,7 @@ def coding_by_budgets(
 
 
 # --- sparse updates and steps for metered links: a few directions of each layer (`protocol.codec.klt`) ---
-# They are for runs that must train all weights, as with an older agent. Updates of centres are smaller as they are.
+# They are for runs that must train all weights, as when an agent lacks `centres`. Updates of centres are small already.
 # Updates have error feedback. Without it they are smaller, but a fleet that reads digits loses about five points.
 
 

@@ -59,7 +59,10 @@ def _held_at(device: DeviceState, choice: DeviceChoice, precision: str) -> str:
 
 
 def _settled_on(device: DeviceState, choice: DeviceChoice, precision: str) -> str:
-    """Name the rung that an older agent would not leave for a small saving. Other advice has the room for that."""
+    """Name the rung that an agent without `keeps-budget` would not leave for a small saving.
+
+    Other advice has the room for that.
+    """
     is_settled = choice.code in {Code.NOTHING_FITS, Code.NEARLY_FITS} and list(choice.why["limits"]) == [ENERGY]
     return precision if is_settled and not budgets.keeps_budget(device) else ""
 

@@ -168,7 +168,7 @@ def member_of(job: JobSettings, device: DeviceState, operators_training_j: float
         processor=info.processor,
         kernels=info.kernels,
         has_engine=ENGINE in info.codecs,
-        # Older agents count the time that they wait for a core.
+        # Agents without the capability `rungs` count the time that they wait for a core.
         modelled_mj=measurements.modelled(costs) if capabilities.knows_rungs(device) else {},
         backends=backends,
         has_upkeep=budgets.keeps_budget(device),

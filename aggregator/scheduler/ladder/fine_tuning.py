@@ -184,7 +184,7 @@ FIRST_STEP_RECIPE: Final = Recipe.parse("ef+uniform:8")
 def base_model(context: JobContext, current: Round, base: Model, names: str, downlink: Downlink) -> BaseModel:
     """Devices keep only the base of their last round, so only the job's newest chain can go on.
 
-    Another method begins a new chain, since older agents cannot follow steps of centres.
+    Another method begins a new chain, since an agent without `centres` cannot follow steps of centres.
     """
     terms = terms_of(current)
     with context.store.reading() as session:

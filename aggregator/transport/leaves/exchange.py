@@ -345,7 +345,7 @@ def _require_format(who: str, found: Iterable[int]) -> None:
 
 
 def _require_ladders(name: str, document: Any) -> None:
-    """Some previews have this format's number, but cannot do a leaf's part of the work on rungs."""
+    """Reject a leaf that cannot do its part of the work on rungs, which the format's number does not show."""
     for job in document.get("jobs", {}).values():
         if "ladder" not in job or (job["ladder"] and "constrained" not in job["ladder"]):
             raise ExchangeError(f"leaf aggregator {name} is too old for this root; install the same version")

@@ -36,7 +36,7 @@ class Halt:
 
 
 def load_halt() -> Halt | None:
-    """Return None if the sleeper is not running. That of an older package has only the folder."""
+    """Return None if the sleeper is not running. Updates do not replace it, so it may have only the folder."""
     with suppress(OSError, ValueError, TypeError, KeyError):
         values = json.loads(HALT_FILE.read_bytes())
         return Halt(float(values["off_w"]), bool(values["stays_on"]), str(values["problem"]))
