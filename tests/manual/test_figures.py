@@ -93,6 +93,7 @@ def test_every_record_is_read_for_a_page_or_named_by_one() -> None:
     [
         ("--data FOLDER/bees FOLDER/cifar-large --seeds 3", "--data SETS/{bees,cifar-large} --seeds 3"),
         ("SETS/dice SETS/bees --keep FOLDER/runs --workers 1", "SETS/{dice,bees}"),
+        ("SETS/bees SETS/goods SETS/fruit SETS/trail SETS/waste SETS/meters SETS/parking --seeds 3", "SEVEN --seeds 3"),
         ("--data FOLDER/bees --start FOLDER/weights", "--data SETS/bees --start FOLDER/weights"),
     ],
 )

@@ -5,6 +5,7 @@ The text of the pages is in the Jinja templates of `benchmark_pages`.
 
 import json
 import re
+import textwrap
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -34,6 +35,11 @@ PARTS: Final = {
 """The templates that fill a part of another page."""
 INCIDENTAL: Final = ("--json", "--keep", "--plot", "--workers")
 """Options that do not change what is measured, and that the pages leave out."""
+NOT_PROSE: Final = ("#", "|", "- ", "```", "![", "<!--")
+SEVEN: Final = frozenset({"goods", "fruit", "trail", "waste", "bees", "meters", "parking"})
+FOURTEEN: Final = SEVEN | {"tiles", "solar", "catflap", "pcb", "screws", "dice", "cards"}
+GROUP_NAMES: Final = {SEVEN: "SEVEN", FOURTEEN: "FOURTEEN"}
+"""The pages' placeholders for lists of picture sets."""
 
 
 @dataclass(frozen=True)
@@ -79,8 +85,8 @@ def generated(records: Path = RECORDS) -> Iterator[tuple[Path, str]]:
     """Yield each file that shows figures, with the text that it should have."""
     jinja = _environment(records)
     for template in sorted(TEMPLATES.glob("benchmarks*.md.j2")):
-        yield MANUAL / "reference" / template.stem, jinja.get_template(template.name).render()
-    yield MANUAL / "results" / "published.md", jinja.get_template("published.md.j2").render()
+        yield MANUAL / "reference" / template.stem, _wrapped(jinja.get_template(template.name).render())
+    yield MANUAL / "results" / "published.md", _wrapped(jinja.get_template("published.md.j2").render())
     yield MANUAL / "results" / "ladder.svg", ladder_chart.svg(default_ladder(records), "a 640×480 frame")
     for file, names in PARTS.items():
         parts = {name: jinja.get_template(f"{name}.md.j2").render().strip() for name in names}
@@ -113,19 +119,26 @@ def number(value: float, digits: int = 0) -> str:
 
 
 def shortened(command: str) -> str:
-    """Drop the incidental options, and write a list of picture sets as `SETS/{bees,dice}`, which a shell expands."""
+    """Drop the incidental options, and write a list of picture sets by its name, or as `SETS/{bees,dice}`."""
     command = _without(command, *INCIDENTAL)
     command = re.sub(rf"FOLDER/(?=({'|'.join(ALL_SOURCES)})\b)", "SETS/", command)
-    return re.sub(r"SETS/\S+( SETS/\S+)+", _in_braces, command)
+    return re.sub(r"SETS/\S+( SETS/\S+)+", _as_one_word, command)
+
+
+def _wrapped(page: str) -> str:
+    """Break the lines of each paragraph again, now that its figures are filled in."""
+    wrapper = textwrap.TextWrapper(120, break_long_words=False, break_on_hyphens=False)
+    blocks = page.strip().split("\n\n")
+    return "\n\n".join(block if block.startswith(NOT_PROSE) else wrapper.fill(block) for block in blocks) + "\n"
 
 
 def _without(command: str, *options: str) -> str:
     return re.sub(rf" ({'|'.join(options)})( (?!--)\S+)+", "", command)
 
 
-def _in_braces(folders: re.Match[str]) -> str:
+def _as_one_word(folders: re.Match[str]) -> str:
     names = [folder.removeprefix("SETS/") for folder in folders[0].split()]
-    return "SETS/{" + ",".join(names) + "}"
+    return GROUP_NAMES.get(frozenset(names), "SETS/{" + ",".join(names) + "}")
 
 
 def _environment(records: Path) -> Environment:
