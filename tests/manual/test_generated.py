@@ -4,9 +4,10 @@ import os
 import re
 import subprocess
 import sys
+from itertools import accumulate
 
 import pytest
-from docs.markdown import filled, prose
+from docs.markdown import bullets, filled, prose
 from support.commands.documents import ROOT, section
 
 from docs import commands, settings
@@ -28,14 +29,16 @@ def test_every_option_is_described_at_its_command_or_where_that_links_to() -> No
         text = sections[name.replace(" ", "-")]
         if alias := re.match(r"\nThe same as .*\(#(.+)\)", text):
             text = sections[alias[1]]
+        for noun in accumulate(name.split()[:-1], "{}-{}".format):
+            text += sections.get(noun, "").partition("Each verb takes")[2]
         for option in (each.opts[0] for each in command.params if each.param_type_name == "option" and not each.hidden):
-            link = re.search(rf"\[[^][]*`{option}`[^][]*\]\((?P<page>[\w.]*)#(?P<anchor>[\w-]+)\)", text)
+            link = re.search(rf"`{option}`[^][]*\]\((?P<page>[\w.]*)#(?P<anchor>[\w-]+)\)", text)
             if link and link["page"]:
                 key = option.removeprefix("--").replace("-", "_")
                 assert f"| `{key}` |" in section(f"docs/reference/{link['page']}", link["anchor"].title())
             else:
                 described = sections[link["anchor"]] if link else text
-                assert re.search(rf"\n\| `{option}[ `]", described), f"{name} {option}"
+                assert re.search(rf"\n- `{option}[ `]", described), f"{name} {option}"
 
 
 def test_only_the_marked_part_of_a_page_is_replaced() -> None:
@@ -49,6 +52,11 @@ def test_a_setting_needs_an_explanation() -> None:
     page = (ROOT / "docs" / "reference" / "settings.md").read_text()
     with pytest.raises(ValueError, match=r"Job: add a row .* \['epochs'\]"):
         settings.parts(page.replace("| `epochs` |", "| `passes` |"))
+
+
+def test_a_wrapped_line_does_not_start_a_list() -> None:
+    word = "w" * 115
+    assert bullets([f"{word} or - for stdin"]) == f"- {word}\n  or - for stdin"
 
 
 def test_help_is_not_taken_for_markup() -> None:

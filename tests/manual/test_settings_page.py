@@ -5,7 +5,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from support.commands.documents import PAGES, Block, blocks, rows, section
+from support.commands.documents import PAGES, ROOT, Block, blocks, rows
 
 from bitfleet.aggregator import config as aggregator
 from bitfleet.common.entry_points import GROUPS
@@ -16,16 +16,14 @@ PAGE = "docs/reference/settings.md"
 NETWORK = 'architecture = "cnn4:width=0.5,input=1x28x28,classes=10"\n'
 
 
-def documented(heading: str, column: str = "default") -> dict[str, str]:
-    """Return the keys and values in the columns of that name in a section. A default that is no value is empty."""
+def documented(heading: str, *, from_scratch: bool = False) -> dict[str, str]:
+    """Return the keys under a heading with their defaults. A default that is no value is empty."""
+    text = (ROOT / PAGE).read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
     found = {}
-    head: list[str] = []
-    for cells in rows(section(PAGE, heading)):
-        if cells[0] in {"key", "variable"}:
-            head = cells
-        elif column in head and re.fullmatch(r"`[a-z_0-9]+`", cells[0]):
-            value = cells[head.index(column)]
-            found[cells[0].strip("`")] = value.strip("`") if value.startswith("`") else ""
+    for key, default, *_ in rows(text):
+        if re.fullmatch(r"`[a-z_0-9]+`", key):
+            value = default.split("; from scratch ")[-1 if from_scratch else 0]
+            found[key.strip("`")] = value.strip("`") if value.startswith("`") else ""
     return found
 
 
@@ -35,12 +33,14 @@ def as_file(path: Path, table: dict[str, str], first: str = "") -> Path:
     return path
 
 
-@pytest.mark.parametrize(("column", "network"), [("pretrained", ""), ("from scratch", NETWORK)])
-def test_the_documented_defaults_are_those_of_the_aggregator(column: str, network: str, tmp_path: Path) -> None:
-    job = as_file(tmp_path / "job.toml", documented("Job", column), f"[job]\n{network}")
+@pytest.mark.parametrize(("own_keys", "network"), [("Only pretrained", ""), ("Only from scratch", NETWORK)])
+def test_the_documented_defaults_are_those_of_the_aggregator(own_keys: str, network: str, tmp_path: Path) -> None:
+    headings = ("Every job", "Fine-tuning and training", own_keys)
+    keys = {key: value for each in headings for key, value in documented(each, from_scratch=bool(network)).items()}
+    job = as_file(tmp_path / "job.toml", keys, f"[job]\n{network}")
     path = as_file(tmp_path / "fleet.toml", documented("Aggregator"))
     path.write_text(path.read_text() + job.read_text())
-    assert len(documented("Job", column)) > 30
+    assert len(keys) > 30
     usual = aggregator.load(overrides={"job": tomllib.loads(network)}, environment={})
     assert aggregator.load(path, environment={}) == usual
 

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
 from itertools import groupby
-from textwrap import dedent
 from typing import Any, Final, NamedTuple
 
 from rich.text import Text
@@ -16,7 +15,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.cli import command_of
 from bitfleet.commands.table import COMMANDS, OF_THE_AGENT
 from bitfleet.common.spelling import spell
-from docs.markdown import prose, table
+from docs.markdown import bullets, prose, table, wrapped
 
 COMMON: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "fleet-options": {"status": ("--state", "--url", "--job")},
@@ -24,36 +23,31 @@ COMMON: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "agent-options": {"run": ("--config", "--state", "--device", "--aggregator", "--meter")},
     "output": {"status": ("--json",), "doctor": ("--json",), "model check": ("--json",)},
 }
-"""The anchor of each table of common options, and the commands that its rows are taken from."""
-_SUMMARIES: Final = frozenset(entry.summary for entry in COMMANDS.values())
-"""Help that the overview already shows."""
-_EXAMPLE: Final = re.compile(r"( +\S|bitfleet )")
-"""The start of a line of help that is to be typed."""
-_BEFORE_EXAMPLES: Final = frozenset({"Example:", "Examples:", "For example:"})
+"""The anchor of each list of common options, and the commands that its rows are taken from."""
+IN_FULL: Final = frozenset(map(spell, ("device forget", "model restore", "service install", "simulate")))
+"""The guides refer to these commands for details. Of all others, only the first paragraph of the help is shown."""
+_EXAMPLE: Final = re.compile(r" +\S|bitfleet |Examples?:|For example:")
+"""The start of a paragraph of help that is to be typed."""
 _VALUES: Final = {"int": "N", "integer": "N", "float": "NUMBER", "path": "PATH", "file": "PATH", "directory": "PATH"}
 """What stands for the value of an option, by the name of its type."""
 
 
 class Row(NamedTuple):
-    """The cells that describe an argument or option."""
+    """An argument or option as it is typed, and its description."""
 
     written: str
-    default: str
     meaning: str
-
-
-_HEAD: Final = Row("argument or option", "default", "meaning")
 
 
 def parts(_page: str) -> dict[str, str]:
     commands = every_command()
-    tables = {}
+    lists = {}
     described = dict(_settings_of(commands[spell("serve")]))
     for anchor, sources in COMMON.items():
         rows = [_row_of(commands[spell(name)], option) for name, options in sources.items() for option in options]
         described |= dict.fromkeys(rows, f"#{anchor}")
-        tables[anchor] = _table_of([next(alike) for _, alike in groupby(rows, lambda row: row.written)])
-    return {"overview": _overview(), **tables, "commands": "\n\n".join(_sections(commands, described))}
+        lists[anchor] = _list_of(next(alike) for _, alike in groupby(rows, lambda row: row.written))
+    return {"overview": _overview(), **lists, "commands": "\n\n".join(_sections(commands, described))}
 
 
 def _settings_of(serve: Any) -> Iterator[tuple[Row, str]]:
@@ -76,15 +70,15 @@ def _with_verbs(name: str, command: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _overview() -> str:
+    by_extra: defaultdict[str, list[str]] = defaultdict(list)
+    for name, entry in COMMANDS.items():
+        by_extra[f"the extra `{entry.extra}`"].append(name)
+    by_extra["the agent's package, card or container"] = [name for name in COMMANDS if name in OF_THE_AGENT]
     rows = (
-        [_link(spell(name)), entry.summary, f"`{entry.extra}`", "yes" if name in OF_THE_AGENT else ""]
-        for name, entry in COMMANDS.items()
+        [source, ", ".join(f"[`{name}`]({_anchor(spell(name))})" for name in names)]
+        for source, names in by_extra.items()
     )
-    return table(["command", "purpose", "extra", "in the agent's package"], rows)
-
-
-def _link(command: str) -> str:
-    return f"[`{command}`]({_anchor(command)})"
+    return table(["installed with", "commands"], rows)
 
 
 def _anchor(command: str) -> str:
@@ -94,23 +88,40 @@ def _anchor(command: str) -> str:
 def _sections(commands: Mapping[str, Any], common: Mapping[Row, str]) -> Iterator[str]:
     described = dict(common)
     first_names: dict[tuple[object, ...], str] = {}
+    inherited: dict[str, list[Any]] = {}
     for name, command in commands.items():
         level = "##" if len(name.split()) == 2 else "###"
         yield f"{level} {name}"
-        parameters = [each for each in command.params if not each.hidden]
+        parameters = _shared_parameters(command)
         first_name = first_names.setdefault((command.help, *map(_row, parameters)), name)
         if first_name != name:
-            yield f"The same as {_link(first_name)}."
+            yield f"The same as [`{first_name}`]({_anchor(first_name)})."
             continue
-        if command.help not in _SUMMARIES:
-            yield from _help(name, command.help or "", has_verbs=hasattr(command, "commands"))
-        yield from _parameters(parameters, described)
-        for each in parameters:
+        inherited[name] = parameters
+        of_noun = set(map(_row, inherited.get(name.rpartition(" ")[0], ())))
+        own = [each for each in parameters if _row(each) not in of_noun]
+        yield from _help(command.help, in_full=name in IN_FULL)
+        yield from _parameters(own, described, "Each verb takes" if hasattr(command, "commands") else "Takes")
+        for each in own:
             described.setdefault(_row(each), _anchor(name))
 
 
-def _parameters(parameters: list[Any], described: Mapping[Row, str]) -> Iterator[str]:
-    """Yield a table of the parameters that are new, and a sentence that links to the others."""
+def _help(text: str, *, in_full: bool) -> Iterator[str]:
+    paragraphs = Text.from_markup(inspect.cleandoc(text), emoji=False).plain.split("\n\n")
+    shown = paragraphs if in_full else paragraphs[:1]
+    return (wrapped(prose(each)) for each in shown if not _EXAMPLE.match(each))
+
+
+def _shared_parameters(command: Any) -> list[Any]:
+    """Return a command's parameters, or those that all verbs of a noun have."""
+    verbs = [_shared_parameters(verb) for verb in getattr(command, "commands", {}).values() if not verb.hidden]
+    if not verbs:
+        return [each for each in command.params if not each.hidden]
+    return [each for each in verbs[0] if all(_row(each) in map(_row, others) for others in verbs)]
+
+
+def _parameters(parameters: list[Any], described: Mapping[Row, str], lead_in: str) -> Iterator[str]:
+    """Describe the parameters that are new, and link to the others."""
     has_order = sum(map(_is_argument, parameters)) > 1
     rows = []
     linked: defaultdict[str, list[str]] = defaultdict(list)
@@ -120,42 +131,19 @@ def _parameters(parameters: list[Any], described: Mapping[Row, str]) -> Iterator
             rows.append(row)
         else:
             linked[described[row]].append(row.written if _is_argument(each) else f"`{each.opts[0]}`")
+    links = ", ".join(f"[{', '.join(names)}]({target})" for target, names in linked.items())
     if rows:
-        yield _table_of(rows)
-    if linked:
-        links = ", ".join(f"[{', '.join(names)}]({target})" for target, names in linked.items())
-        yield f"Also takes {links}." if rows else f"Takes {links}."
+        yield _list_of(rows) + (f"\n{bullets([links])}" if links else "")
+    elif links:
+        yield wrapped(f"{lead_in} {links}.")
 
 
-def _table_of(rows: list[Row]) -> str:
-    if any(row.default for row in rows):
-        return table(_HEAD, rows)
-    return table((_HEAD.written, _HEAD.meaning), ((row.written, row.meaning) for row in rows))
+def _list_of(rows: Iterable[Row]) -> str:
+    return bullets(f"{row.written}: {row.meaning}" for row in rows)
 
 
 def _is_argument(parameter: Any) -> bool:
     return bool(parameter.param_type_name == "argument")
-
-
-def _help(name: str, text: str, *, has_verbs: bool) -> Iterator[str]:
-    """Yield the paragraphs of a help text, with consecutive examples in one block."""
-    plain = Text.from_markup(inspect.cleandoc(text), emoji=False).plain
-    paragraphs = []
-    for paragraph in plain.split("\n\n"):
-        first, _, rest = paragraph.partition("\n")
-        paragraphs.append(rest if first in _BEFORE_EXAMPLES else paragraph)
-    for is_example, group in groupby(filter(None, paragraphs), lambda each: bool(_EXAMPLE.match(each))):
-        if is_example:
-            lines = "\n".join(map(dedent, group)).splitlines()
-            if examples := lines if has_verbs else _without_own_examples(name, lines):
-                yield "\n".join(["```text", *examples, "```"])
-        else:
-            yield from map(prose, group)
-
-
-def _without_own_examples(name: str, examples: list[str]) -> list[str]:
-    """Keep the examples that involve other commands. The guides and `--help` show the rest."""
-    return [line for line in examples if not re.fullmatch(rf"{name}( .*)?", line)]
 
 
 def _row_of(command: Any, option: str) -> Row:
@@ -169,7 +157,11 @@ def _row(parameter: Any) -> Row:
         meaning += f" One of {_listed(choices)}."
     if variables := parameter.envvar:
         meaning += f" Variable: {_listed([variables] if isinstance(variables, str) else variables)}."
-    return Row(_written(parameter), _default(parameter), meaning.strip())
+    if parameter.required and not _is_argument(parameter):
+        meaning += " Required."
+    elif default := _default(parameter):
+        meaning += f" Default: {default}."
+    return Row(_written(parameter), meaning.strip())
 
 
 def _listed(names: Iterable[str]) -> str:
@@ -179,7 +171,8 @@ def _listed(names: Iterable[str]) -> str:
 def _written(parameter: Any) -> str:
     if _is_argument(parameter):
         name = parameter.metavar or parameter.name.upper()
-        return f"`{name}`" if parameter.nargs == 1 else f"`{name.rstrip('.…')}…`"
+        name = name if parameter.nargs == 1 else f"{name.rstrip('.…')}…"
+        return f"`{name}`" if parameter.required or name.startswith("[") else f"`[{name}]`"
     if parameter.is_flag:
         return _listed([*parameter.opts, *parameter.secondary_opts])
     value = parameter.metavar or _VALUES.get(parameter.type.name.split()[0], "TEXT")
@@ -187,8 +180,6 @@ def _written(parameter: Any) -> str:
 
 
 def _default(parameter: Any) -> str:
-    if parameter.required:
-        return "required"
     if isinstance(parameter.show_default, str):
         return prose(parameter.show_default)
     default = parameter.default

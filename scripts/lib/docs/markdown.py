@@ -1,18 +1,31 @@
 """Markdown tables, and the parts of a page that are generated."""
 
 import re
+import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from bitfleet.provisioning.source import ROOT
 
 MANUAL: Final = ROOT / "docs"
+LINE_LENGTH: Final = 120
 _GENERATED: Final = re.compile(r"(?<=<!-- scripts/docs: )(?P<name>[\w -]+) -->\n.*?<!-- end -->", re.DOTALL)
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     lines = [head, ["---"] * len(head), *rows]
     return "\n".join("".join(f"| {cell} " if cell else "| " for cell in cells) + "|" for cells in lines)
+
+
+def wrapped(text: str, indent: str = "") -> str:
+    """Break a paragraph into lines, but not before a word that would start a list, quote or heading."""
+    joined = re.sub(r" (?=[#>]|([-+]|\d+[.)]) )", "\0", text)
+    lines = textwrap.fill(joined, LINE_LENGTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+    return lines.replace("\0", " ")
+
+
+def bullets(items: Iterable[str]) -> str:
+    return "\n".join(wrapped(f"- {item}", "  ") for item in items)
 
 
 def prose(text: str) -> str:

@@ -23,9 +23,8 @@ def may_request(who: str, route: str) -> bool:
 
 
 def parts(_page: str) -> dict[str, str]:
-    return {"mqtt": _mqtt()}
-
-
-def _mqtt() -> str:
-    rows = [[f"`{right.filter('', 'ID').removeprefix('/')}`", right.act.value] for right in DEVICE_RIGHTS]
-    return table(["topic below `bitfleet/v1/FLEET`", "a member may"], rows)
+    topics: dict[str, list[str]] = {}
+    for right in DEVICE_RIGHTS:
+        topics.setdefault(right.act.value, []).append(f"`{right.filter('', 'ID').removeprefix('/')}`")
+    rows = ([act, ", ".join(filters)] for act, filters in topics.items())
+    return {"mqtt": table(["a device may", "topics below `bitfleet/v1/FLEET`"], rows)}

@@ -4,19 +4,13 @@ import inspect
 from collections.abc import Callable
 
 import bitfleet
-from docs.markdown import prose, table
+from docs.markdown import bullets
 
 
 def parts(_page: str) -> dict[str, str]:
     public = {name: getattr(bitfleet, name) for name in bitfleet.__all__}
-    functions = (
-        [f"`{_call(name, each)}`", _summary(each)] for name, each in public.items() if inspect.isfunction(each)
-    )
-    return {"functions": table(["function", "purpose"], functions)}
-
-
-def _summary(thing: object) -> str:
-    return prose((inspect.getdoc(thing) or "").partition("\n\n")[0])
+    calls = (f"`{_call(name, each)}`" for name, each in public.items() if inspect.isfunction(each))
+    return {"functions": bullets(calls)}
 
 
 def _call(name: str, function: Callable[..., object]) -> str:

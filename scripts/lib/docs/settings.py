@@ -5,7 +5,7 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import fields
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from bitfleet.aggregator import config as aggregator
 from bitfleet.aggregator.jobs import defaults
@@ -13,9 +13,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.edge.settings import config
 from bitfleet.edge.settings.camera import CameraConfig
-from docs.markdown import table
-
-NO_EFFECT: Final = "no effect"
+from docs.markdown import table, wrapped
 
 
 def parts(page: str) -> dict[str, str]:
@@ -27,11 +25,11 @@ def parts(page: str) -> dict[str, str]:
     of_camera = _defaults(camera) | {"region": _shown(camera.region[""].box)}
     variables = ", ".join(_variable(name, key) for name, key in aggregator.ENVIRONMENT.items())
     return {
-        "aggregator": _table(_meanings(page, "Aggregator", of_aggregator), default=of_aggregator),
-        "variables": f"These variables set the key of the same name: {variables}.",
+        "aggregator": _table(_meanings(page, "Aggregator", of_aggregator), of_aggregator),
+        "variables": wrapped(f"These variables set the key of the same name: {variables}."),
         **_job_parts(page, scratch.job),
-        "agent": _table(_meanings(page, "Agent", of_agent), default=of_agent),
-        "camera": _table(_meanings(page, "Camera", of_camera), default=of_camera),
+        "agent": _table(_meanings(page, "Agent", of_agent), of_agent),
+        "camera": _table(_meanings(page, "Camera", of_camera), of_camera),
     }
 
 
@@ -41,19 +39,21 @@ def _variable(name: str, key: str) -> str:
 
 def _job_parts(page: str, scratch_job: Job) -> dict[str, str]:
     pretrained_job = aggregator.usual_job({})
-    pretrained = _read_by(pretrained_job) | {"architecture": "that of `start`", "thresholds": "`{}`"}
-    scratch = _read_by(scratch_job) | {"architecture": "required"}
-    meanings = _meanings(page, "Job", _defaults(scratch_job))
-    shared = {key: text for key, text in meanings.items() if key in kinds.SHARED | {"thresholds"}}
-    tuning = {key: text for key, text in meanings.items() if key in pretrained and key not in shared}
-    rest = {key: text for key, text in meanings.items() if key not in pretrained}
-    started = ([f"`{key}`", _shown(value)] for key, value in defaults.STARTED.items())
-    return {
-        "every job": _table(shared, pretrained=pretrained, from_scratch=scratch),
-        "fine-tuning": _table(tuning, pretrained=pretrained, from_scratch=scratch),
-        "from scratch": _table(rest, from_scratch=scratch),
-        "weights file": table(["key", "default"], started),
-    }
+    pretrained = _read_by(pretrained_job) | {"architecture": "none", "thresholds": "`{}`"}
+    scratch = _read_by(scratch_job) | {"architecture": "none"}
+    differing = {key for key in pretrained.keys() & scratch.keys() if pretrained[key] != scratch[key]}
+    shown = scratch | pretrained | {key: f"{pretrained[key]}; from scratch {scratch[key]}" for key in differing}
+    sections: dict[str, dict[str, str]] = {"every job": {}, "pretrained": {}, "fine-tuning": {}, "from scratch": {}}
+    for key, text in _meanings(page, "Job", _defaults(scratch_job)).items():
+        if key not in scratch:
+            sections["pretrained"][key] = text
+        elif key not in pretrained:
+            sections["from scratch"][key] = text
+        else:
+            sections["every job" if key in kinds.SHARED else "fine-tuning"][key] = text
+    started = ", ".join(f"`{key} = {json.dumps(value)}`" for key, value in defaults.STARTED.items())
+    tables = {name: _table(meanings, shown) for name, meanings in sections.items()}
+    return tables | {"weights file": f"These defaults differ: {started}."}
 
 
 def _read_by(job: Job) -> dict[str, str]:
@@ -88,10 +88,5 @@ def _meanings(page: str, heading: str, keys: Collection[str]) -> dict[str, str]:
     return {key: text for key, text in rows.items() if key in keys}
 
 
-def _table(meanings: Mapping[str, str], **columns: Mapping[str, str]) -> str:
-    head = ["key", *(name.replace("_", " ") for name in columns), "meaning"]
-    rows = (
-        [f"`{key}`", *(column.get(key, NO_EFFECT) for column in columns.values()), text]
-        for key, text in meanings.items()
-    )
-    return table(head, rows)
+def _table(meanings: Mapping[str, str], shown: Mapping[str, str]) -> str:
+    return table(["key", "default", "meaning"], ([f"`{key}`", shown[key], text] for key, text in meanings.items()))
