@@ -264,7 +264,7 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
             file = cache_in(folder, model)
             features = features_of(labelled, model, folder, lambda done: progress(Progress(done, 0, 0.0)), file)
             should_continue = _while_unchanged(open_pictures, names, state, progress)
-            features, unturned = with_copies(features, labelled, model, file, turning, should_continue)
+            features, unturned = with_copies(features, labelled, model, file, turning, fleet, should_continue)
         except DataError:
             if source.state(names) == state:
                 raise

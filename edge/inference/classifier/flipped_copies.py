@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from math import ceil
 from typing import Final
 
 import numpy as np
@@ -14,12 +15,16 @@ from bitfleet.edge.inference.classifier.feature_model import BATCH, FeatureModel
 from bitfleet.edge.training.task import Turning
 from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier import flips as flip_rules
-from bitfleet.protocol.classifier.class_names import labels_by_question
+from bitfleet.protocol.classifier.class_names import labels_by_question, positions
 from bitfleet.protocol.classifier.flips import ORIENTATIONS, VALIDATED_FLIPS, Turn
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, Float64, regress
 
 BLOCK: Final = 2 * BATCH
 """Pictures that are turned together. A new label waits for at most one block."""
+PROBED_PER_CLASS: Final = 32
+"""The rule for flips was checked with 30 pictures of each class."""
+LEAST_PROBED: Final = 256
+"""A question with few classes gets more of each, because `_flip_gains` can use this many."""
 
 
 def with_copies(
@@ -28,15 +33,18 @@ def with_copies(
     model: FeatureModel,
     file: FeatureCache,
     turning: Turning,
+    names: Sequence[str],
     goes_on: Callable[[float], bool],
 ) -> tuple[Features, int]:
     """Add the copies that `turning` asks for, as far as it allows. Also count the pictures that were left for later.
 
-    `goes_on` is called after each block, with the fraction done.
+    `names` are the fleet's classes. `goes_on` is called after each block, with the fraction done.
     """
     shape = model.network.input_shape
     turns_N = flips.of_pictures(turning.by_label, features.labels_N, shape)
-    needed_N = turns_N | int(flips.possible(shape)) if turning.probes else turns_N
+    needed_N = turns_N.copy()
+    if turning.probes:
+        needed_N[_sample_to_probe(features, names)] = flips.possible(shape)
     if not needed_N.any():
         return features, 0
     pixels = features.records["pixels"][features.rows_N].tolist()
@@ -56,6 +64,18 @@ def with_copies(
     copies_NT = _rows(file, pixels)
     turns_N[turns_N & ~_present(copies_NT) != 0] = Turn.NONE
     return replace(features, records=file.read(), copies_NT=copies_NT, turns_N=turns_N), len(due) - done
+
+
+def _sample_to_probe(features: Features, names: Sequence[str]) -> Numbers:
+    """Choose some pictures of each class by their digests, so that a new picture hardly changes the choice."""
+    order_N = np.argsort(features.records["pixels"][features.rows_N])
+    labels_N = features.labels_N[order_N]
+    is_chosen_N = np.zeros(len(features), bool)
+    for labels in labels_by_question(names or positions(labels_N.max() + 1)):
+        most = max(PROBED_PER_CLASS, ceil(LEAST_PROBED / len(labels)))
+        for label in labels:
+            is_chosen_N[order_N[labels_N == label][:most]] = True
+    return np.flatnonzero(is_chosen_N)
 
 
 def _rows(file: FeatureCache, pixels: list[bytes]) -> Numbers:
@@ -82,9 +102,10 @@ def _compute(pictures: Stored, wanted: dict[int, tuple[bytes, Turn]], model: Fea
 
 
 def probe_of(features: Features, model: FeatureModel, names: Sequence[str] = ()) -> bytes:
-    """Encode the probe of the pictures that have all their copies. `names` are the fleet's classes."""
+    """Encode the probe of the sampled pictures that have all their copies. `names` are the fleet's classes."""
     assert features.copies_NT is not None, "they come from `with_copies`"
-    complete_M = np.flatnonzero(_present(features.copies_NT) == flips.possible(model.network.input_shape))
+    sample_S = _sample_to_probe(features, names)
+    complete_M = sample_S[_present(features.copies_NT[sample_S]) == flips.possible(model.network.input_shape)]
     rows_MV = np.column_stack([features.rows_N, features.copies_NT])[complete_M]
     complete = features.take(complete_M)
     gains = _flip_gains(complete, model, names)

@@ -419,3 +419,19 @@ def test_a_new_budget_interrupts_the_flips_which_are_finished_later(start, monke
     fleet.devices["a"].work(urgent, threads=1)
     fleet.rest()
     assert Turn.HORIZONTAL in fleet.questions[0].turns
+
+
+@pytest.mark.scenario
+def test_a_sample_of_each_class_decides_and_then_all_pictures_get_only_the_chosen_flips(start, monkeypatch) -> None:
+    monkeypatch.setattr(flipped_copies, "PROBED_PER_CLASS", 14)
+    monkeypatch.setattr(flipped_copies, "LEAST_PROBED", 1)
+    fleet = start()
+    fleet.label("a", views(0, 18))
+    fleet.round()
+    assert fleet.round()["a"].probes
+    assert len(cache_in(fleet.folder / "a/work", fleet.model()).rows) == 54 + 3 * 42
+    fleet.rest()
+    (question,) = fleet.questions
+    assert Turn.HORIZONTAL in question.turns
+    assert fleet.turned == {"a": 54}
+    assert len(cache_in(fleet.folder / "a/work", fleet.model()).rows) == 54 + 3 * 42 + 12 * len(question.turns)
