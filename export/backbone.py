@@ -69,6 +69,10 @@ class CheckedBackbone:
     def knows_pictures(self, job: ExportJob) -> bool:
         return all(key in self.features for key in _picture_keys(job.pictures_NCHW))
 
+    def features_of(self, job: ExportJob) -> UInt8:
+        """Return the features [N, I] of a job's pictures, which it must know."""
+        return np.stack([self.features[key] for key in _picture_keys(job.pictures_NCHW)])
+
 
 class _FeatureReference(IntegerNetwork):
     """A reference that keeps the features of each picture."""
@@ -93,14 +97,23 @@ def can_replace_classifier(job: ExportJob) -> bool:
     return not job.precision.is_float and job.precision.bits_of(pinned=job.architecture.layers[-1].pinned) == 8
 
 
-def export_backbone(job: ExportJob) -> tuple[Export, CheckedBackbone]:
-    """Like `ExportJob.make`, for a job that meets `can_replace_classifier`."""
+def export_backbone(job: ExportJob, features_NI: UInt8 | None = None) -> tuple[Export, CheckedBackbone]:
+    """Like `ExportJob.make`, for a job that meets `can_replace_classifier`.
+
+    `features_NI` are those that an earlier export of this backbone has found for the job's pictures. The file is then
+    compared with them, and the reference runs only the classifier.
+    """
     graph = integer_numbers(job.architecture, job.precision, job.tensors)
     bare = integer_model(graph)
     reference = _FeatureReference(graph)
-    export = _finish(job, bare, reference, compare(bare, reference, job.pictures_NCHW))
-    if export.report.features_NI is not None:
-        reference.features = dict(zip(_picture_keys(job.pictures_NCHW), export.report.features_NI, strict=True))
+    if features_NI is None:
+        report = compare(bare, reference, job.pictures_NCHW)
+        features_NI = report.features_NI
+    else:
+        report = _run_and_compare(job, bare, reference.classify(features_NI))
+    export = _finish(job, bare, reference, report)
+    if features_NI is not None:
+        reference.features = dict(zip(_picture_keys(job.pictures_NCHW), features_NI, strict=True))
     return export, CheckedBackbone(export.digest, len(bare), replace(graph, nodes={}, frozen={}), reference.features)
 
 
@@ -133,8 +146,7 @@ def replace_classifier(
     model.graph.output[0].type.tensor_type.shape.dim[1].dim_value = job.architecture.classes
     bare = serialize(model)
     reference = IntegerNetwork(graph)
-    features_NI = np.stack([backbone.features[key] for key in _picture_keys(job.pictures_NCHW)])
-    report = _run_and_compare(job, bare, reference.classify(features_NI))
+    report = _run_and_compare(job, bare, reference.classify(backbone.features_of(job)))
     if tested is not None:
         logits_NL = reference.classify(tested.features_NI)
         report = replace(report, predictions_N=logits_NL.argmax(axis=1), logits_NL=logits_NL)

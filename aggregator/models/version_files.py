@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
+from io import BytesIO
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -169,13 +170,26 @@ def export_on_backbone(
     release_memory()
     if not can_replace_classifier(job):
         return _with_all_pictures(job, tested).make()
-    export, checked = export_backbone(job)
+    is_public = context.hold_out is None and "trained" not in job.metadata and not job.architecture.is_frozen
+    export, checked = _export_pretrained(job, integers) if is_public else export_backbone(job)
     skeleton = backbone.without_weights(model)
     if tested is not None:
         return with_classifier(skeleton, checked, export.model, job)
     _remember(exported, key, (skeleton, checked))
     test_pictures.prefetch(context, integers, rung, export.model)
     return export
+
+
+def _export_pretrained(job: ExportJob, integers: str) -> tuple[Export, CheckedBackbone]:
+    """Keep the reference's features in the user's cache. Nothing in them may come from anybody's pictures."""
+    key = cache.key_of("reference features", integers, str(job.precision), job.pictures_NCHW.tobytes())
+    if (stored := cache.read_cached(key)) is not None:
+        return export_backbone(job, np.load(BytesIO(stored)))
+    export, checked = export_backbone(job)
+    file = BytesIO()
+    np.save(file, checked.features_of(job))
+    cache.store(key, file.getvalue())
+    return export, checked
 
 
 def _with_all_pictures(job: ExportJob, tested: LabelledPictures | None) -> ExportJob:

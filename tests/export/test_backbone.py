@@ -10,6 +10,7 @@ from bitfleet.aggregator.models import backbone
 from bitfleet.export.backbone import LabelledFeatures, compute_features, export_backbone, replace_classifier
 from bitfleet.export.batch import ExportJob
 from bitfleet.export.errors import CheckFailed
+from bitfleet.export.reference import IntegerNetwork
 from bitfleet.protocol.model.precision import Precision
 
 NETWORK = "resnet18-layout:width=0.0625,stem=3x3,input=1x16x16,classes=4"
@@ -67,3 +68,12 @@ def test_a_file_with_other_layers_fails_its_run() -> None:
     other = job_with(3, precision, seed=1).make()
     with pytest.raises(CheckFailed, match="logits differ"):
         replace_classifier(checked, other.model, job_with(2, precision))
+
+
+def test_known_features_replace_the_reference_but_not_the_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+    job = job_with(3, Precision.parse("W4A4"))
+    export, checked = export_backbone(job)
+    monkeypatch.setattr(IntegerNetwork, "activations", None)
+    assert export_backbone(job, checked.features_of(job))[0] == export
+    with pytest.raises(CheckFailed, match="logits differ"):
+        export_backbone(job_with(3, job.precision, seed=1), checked.features_of(job))

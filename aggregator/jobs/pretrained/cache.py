@@ -64,6 +64,10 @@ def read_cached(key: str) -> bytes | None:
     return CachedResults(NETWORKS, MAX_BYTES).get(key)
 
 
+def store(key: str, result: bytes) -> None:
+    CachedResults(NETWORKS, MAX_BYTES).put(key, result)
+
+
 def cached(
     key: str, compute: Callable[[], bytes], *, refresh: bool = False, is_lasting: Callable[[bytes], bool] = bool
 ) -> bytes:
@@ -72,7 +76,7 @@ def cached(
         return found
     result = compute()
     if is_lasting(result):
-        CachedResults(NETWORKS, MAX_BYTES).put(key, result)
+        store(key, result)
     return result
 
 

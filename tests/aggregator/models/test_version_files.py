@@ -46,6 +46,14 @@ def test_a_label_loads_no_weights(fleet: Fleet, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.scenario
+def test_a_pretrained_backbone_goes_through_the_reference_only_once(fleet: Fleet, monkeypatch) -> None:
+    del version_files._KNOWN[fleet.context]
+    monkeypatch.setattr("bitfleet.export.backbone.compare", None)
+    add_class(fleet)
+    assert_equal_to_full_export(fleet)
+
+
+@pytest.mark.scenario
 def test_a_damaged_backbone_file_is_built_again(fleet: Fleet) -> None:
     for file in fleet.rows(Export):
         fleet.shared.blobs.file(file.digest).write_bytes(b"damaged")
