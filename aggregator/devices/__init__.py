@@ -5,15 +5,16 @@ from difflib import get_close_matches
 from enum import Enum, auto
 from typing import Final
 
-from sqlalchemy import ColumnElement, func, select, true
+from sqlalchemy import ColumnElement, exists, func, or_, select, true
 from sqlalchemy.orm import defer
 
 from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.members import PRINTED_BY_SERVE
 from bitfleet.aggregator.planner.capabilities import rests, why_classifier
 from bitfleet.aggregator.planner.records import DeviceInfo, DeviceReport
 from bitfleet.aggregator.storage import entries, stored_devices
 from bitfleet.aggregator.storage.store import JobSession, per_job
-from bitfleet.aggregator.storage.tables import Device
+from bitfleet.aggregator.storage.tables import Applicant, Device, Token
 from bitfleet.protocol.model import rungs
 from bitfleet.protocol.wire.messages import TELEMETRY_S, Birth, DeclineReason, State, Status, Telemetry
 
@@ -174,6 +175,16 @@ def may_be_available(session: JobSession, now: float, most: int | None = None) -
 def newest_joined_at(session: JobSession) -> float:
     """Return the Unix time at which the last device joined, or 0 if there is none."""
     return session.scalar(select(func.max(Device.joined_at)).where(belongs(session))) or 0.0
+
+
+def are_more_expected(session: JobSession, now: float) -> bool:
+    """Whether a device has yet to use a token that somebody asked for, to be approved, or to connect."""
+    awaited = (
+        exists().where(Token.uses_left > 0, Token.expires_at >= now, Token.note != PRINTED_BY_SERVE),
+        exists().where(~Applicant.rejected),
+        exists().where(Device.session < 0, ~Device.revoked),
+    )
+    return bool(session.scalar(select(or_(*awaited))))
 
 
 def part(job: Job, device: Device) -> str:

@@ -158,8 +158,11 @@ def _enough_are_there(session: JobSession, context: JobContext, number: int, las
 
 
 def have_gathered(session: JobSession, context: JobContext) -> bool:
-    """Whether no device has joined for a while; the clock may have been set back since."""
-    return abs(context.fleet.clock() - devices.newest_joined_at(session)) >= context.job.gather_s
+    """Whether no other device is expected, or none has joined for a while; the clock may have been set back since."""
+    now = context.fleet.clock()
+    if abs(now - devices.newest_joined_at(session)) >= context.job.gather_s:
+        return True
+    return context.fleet.peers.is_alone and not devices.are_more_expected(session, now)
 
 
 def _resting(context: JobContext, last: Round | None) -> bool:

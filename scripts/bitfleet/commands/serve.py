@@ -16,6 +16,7 @@ import typer
 from bitfleet.aggregator.api.client import Client, ClientError, find
 from bitfleet.aggregator.commands.invitation import invitation, url_for_devices
 from bitfleet.aggregator.commands.serve import ConfigOption, JobOptions, ServiceOptions, overrides_of, run
+from bitfleet.aggregator.members import PRINTED_BY_SERVE
 from bitfleet.aggregator.storage.state_dir import LOCAL_AGENT
 from bitfleet.aggregator.transport.mqtt import exit_with_parent
 from bitfleet.common.installation import is_container_image
@@ -113,7 +114,7 @@ def _accompany(data: Path | None, service: "Service", stopping: Event) -> None:
 def _invite(server: Client, *, has_page: bool, url: str) -> None:
     """`url` is the address for other machines, if the settings have one. The owner's browser may be on one too."""
     url = url or url_for_devices(server.url)
-    token = server.join_token(note="printed by serve")
+    token = server.join_token(note=PRINTED_BY_SERVE)
     if has_page:
         say(f"Sign in to the web page, within 15 minutes ('{spell('open')}' makes a new link):")
         say(f"  {server.sign_in_link(url if url.startswith('https:') else '')}")

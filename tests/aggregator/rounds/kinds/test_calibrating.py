@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Opener
 
+from bitfleet.aggregator.members import PRINTED_BY_SERVE, joining
 from bitfleet.aggregator.storage.tables import BaseStep, Export, Round
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.messages import Offer
@@ -81,6 +82,7 @@ def test_settings_that_compare_consecutive_versions_conflict_with_it(other: dict
 
 def test_the_first_round_begins_once_nobody_has_joined_for_a_while(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, gather_s=20.0, rounds=0))
+    joining.create_token(fleet.shared, uses=1, ttl_s=3600)
     (first,) = fleet.connected("a")
     fleet.clock.pass_(15)
     (second,) = fleet.connected("b")
@@ -94,3 +96,17 @@ def test_the_first_round_begins_once_nobody_has_joined_for_a_while(open_fleet: O
     fleet.connected("c")
     fleet.run()
     assert fleet.state() == "collecting", "later rounds wait for nobody"
+
+
+def test_the_first_round_waits_only_while_a_device_is_expected(open_fleet: Opener) -> None:
+    fleet = open_fleet(replace(JOB, gather_s=20.0, rounds=0))
+    joining.create_token(fleet.shared, uses=1, ttl_s=3600, note=PRINTED_BY_SERVE)
+    joining.create_token(fleet.shared, uses=1, ttl_s=1)
+    first, second = fleet.join("a", "b")
+    first.connect()
+    fleet.clock.pass_(2)
+    fleet.run()
+    assert fleet.state() == "none"
+    second.connect()
+    fleet.run()
+    assert fleet.state() == "collecting"
