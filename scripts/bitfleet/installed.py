@@ -4,12 +4,13 @@ import logging
 import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
 
+from bitfleet import model
 from bitfleet.edge.inference.answers import Answer, Skipped
 from bitfleet.edge.inference.backend import InUse
 from bitfleet.edge.inference.models import require_classes
@@ -58,6 +59,10 @@ class DeviceModel(Model):
     def __reduce__(self) -> tuple[Any, ...]:
         """Another process follows the agent by itself."""
         return partial(DeviceModel, threads=self._threads), (self._folder.parent,)
+
+    def _classify_list(self, pictures: Sequence[object], *, exact: bool) -> list[model.Answer]:
+        """Only the network is spread over the threads, since `_counted` cannot tell concurrent pictures apart."""
+        return [self._classify_one(each, exact=exact) for each in pictures]
 
     def _answer(self, item: Item) -> Answer | Skipped:
         self._follow()

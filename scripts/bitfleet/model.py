@@ -23,6 +23,7 @@ from bitfleet.datasets.brightness import eight_bit_pixels
 from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.fast_fit import fit_pixels_fast, without_padding
 from bitfleet.datasets.fit import fit_picture
+from bitfleet.datasets.parallel import mapped, on_threads
 from bitfleet.datasets.picture_file import read_image, read_picture, require_usable_shape
 from bitfleet.edge.inference import answers
 from bitfleet.edge.inference.answers import Classifier, Skipped
@@ -304,10 +305,18 @@ class Model:
         With `exact`, a large picture is resized as for learning, which takes longer.
         """
         if isinstance(picture, list | tuple):
-            return [self._classify_one(each, exact=exact) for each in picture]
+            return self._classify_list(picture, exact=exact)
         return self._classify_one(picture, exact=exact)
 
     __call__ = classify
+
+    def _classify_list(self, pictures: Sequence[object], *, exact: bool) -> list[Answer]:
+        """An object that is listed twice is read once, because two threads must not load the same PIL image."""
+        distinct = {id(each): each for each in pictures}
+        with on_threads(self._threads):
+            found = mapped(partial(self._classify_one, exact=exact), distinct.values())
+            by_id = dict(zip(distinct, found, strict=True))
+        return [by_id[id(each)] for each in pictures]
 
     def _classify_one(self, picture: object, *, exact: bool = False) -> Answer:
         found = self._answer(Item("", _reader(picture, fast=not exact)))

@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Barrier
 
 import numpy as np
 import pytest
@@ -240,6 +241,24 @@ def test_a_forked_child_answers_and_exits(model, tmp_path: Path) -> None:
 
 
 @pytest.mark.scenario
+def test_a_list_is_spread_over_the_threads_and_keeps_its_order(model, tmp_path: Path, monkeypatch) -> None:
+    files = [photographs(name)[0] for name in KINDS]
+    expected = model.classify(files)
+    both = Barrier(2, timeout=60)
+
+    def read_together(*arguments, **options):
+        both.wait()
+        return read_picture(*arguments, **options)
+
+    threaded = bitfleet.load(model.export(tmp_path / "model.onnx"), threads=2)
+    with Image.open(files[2]) as lazy:
+        assert [each.label for each in threaded.classify([lazy] * 9)] == [expected[2].label] * 9
+    with pytest.raises(bitfleet.Error, match="No such file"):
+        threaded.classify([*files, tmp_path / "none.png"])
+    monkeypatch.setattr("bitfleet.model.read_picture", read_together)
+    assert threaded.classify(files[:2]) == expected[:2]
+
+
 def test_threads_leave_the_warning_filters_alone(model) -> None:
     before = list(warnings.filters)
     with ThreadPoolExecutor(4) as pool:
