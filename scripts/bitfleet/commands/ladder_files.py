@@ -40,13 +40,13 @@ def _written(network: str, folder: Path) -> bytes:
     """Write the files, and return their digests by rung, as JSON."""
     # These take seconds to import.
     from bitfleet.aggregator.models.timing_files import timed_rungs, timing_file
-    from bitfleet.learning.rung_costs import _at_top
+    from bitfleet.learning.rung_costs import quantize_top
     from bitfleet.simulation.local.in_process import Aggregator, fleet_folder, fleet_settings
 
     digests = {}
     try:
         with fleet_folder() as state, closing(Aggregator(fleet_settings(state, network=network))) as fleet:
-            top = _at_top(fleet.context, lambda _: None)
+            top = quantize_top(fleet.context, lambda _: None)
             for rung in timed_rungs(fleet.context.job):
                 onnx = timing_file((fleet.blobs.folder, top, rung))
                 write_atomic(file_of(folder, rung), onnx, mode=0o644, lasting=False)

@@ -89,8 +89,8 @@ def learn(
 ) -> None:
     """Learn to tell your classes apart, and write the model as an ONNX file.
 
-    A rung is a precision and an input size. Each is measured on this machine, and the most accurate one within your
-    limits is chosen. The first run downloads the pretrained network.
+    A rung is a precision and an input size. With a limit, each is measured on this machine, and the most accurate one
+    that fits is chosen. The first run downloads the pretrained network.
 
     Examples:
         bitfleet learn ~/pictures --best

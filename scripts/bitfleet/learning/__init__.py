@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from numbers import Real
 from pathlib import Path
+from typing import Final
 
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
@@ -42,6 +43,9 @@ from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS
 from bitfleet.selection import Splits, open_splits
 from bitfleet.simulation.local.in_process import BIRTH
 from bitfleet.simulation.local.steps import Steps
+
+READ_FIRST: Final = 100
+"""Up to this many pictures are tried before the network is loaded. More would slow down every later run."""
 
 log = logging.getLogger("bitfleet")
 
@@ -129,7 +133,10 @@ def learn(
             named = None
             rung = rung if rung or budget or max_ms else _rung_of_start(own)
         files = source.pictures.paths if isinstance(source.pictures, StoredFiles) else ()
-        request = Request(data, _test_split(data, classes), replace(birth, classes=classes), board, rung, files=files)
+        birth = replace(birth, classes=classes)
+        request = Request(
+            data, _test_split(data, classes), birth, board, rung, files=files, all_rungs=all_rungs or best
+        )
         fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack)
         if best:
             search = Search(fleets, minutes or USUAL_MINUTES, on_model or (lambda _: None))
@@ -204,7 +211,7 @@ def birth_of(data: Path) -> Birth:
 
 def _birth_of(source: LabelledPictures, known: tuple[str, ...] = ()) -> Birth:
     data = source.source
-    counted = source.counted(None, TRY_S)
+    counted = source.counted(None, TRY_S if len(source.pictures) <= READ_FIRST else 0.0)
     labels_N = counted.labels_N
     names = tuple(source.class_names)
     if not names:

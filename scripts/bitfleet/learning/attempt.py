@@ -12,12 +12,13 @@ from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.jobs.pretrained.network import SPARE
 from bitfleet.aggregator.models.classes import name_classes
 from bitfleet.aggregator.models.evaluation import Evaluation
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.common.spelling import spell
 from bitfleet.edge.system.board import processor
 from bitfleet.errors import Error
 from bitfleet.learning.device import RememberingDevice
-from bitfleet.learning.rung_costs import PREDICTED, measured, predicted, with_reading
+from bitfleet.learning.rung_costs import PREDICTED, measured, predicted, rung_names, with_reading
 from bitfleet.learning.rung_maker import NoFit, RungMaker, TaskCosts
 from bitfleet.model import Measurement, Model, NetworkResult, Rung
 from bitfleet.protocol.classifier.class_names import is_unsorted
@@ -51,6 +52,8 @@ class Request:
     most_pixels: float = 0
     files: Sequence[Path] = ()
     """The pictures' files, if each has one. Their reading is timed, and counts against a budget."""
+    all_rungs: bool = False
+    """Whether every rung is timed, even if only one can be chosen."""
 
 
 @dataclass(frozen=True)
@@ -158,7 +161,10 @@ def _make_attempt(fleet: Aggregator, folder: Path, request: Request, steps: Step
     else:
         has_limit = bool(birth.budget_j_per_day or birth.max_latency_ms)
         after_pause = bool(birth.max_latency_ms)
-        rungs = measured(fleet.context, request.data, classes, steps.begin, refresh=has_limit, after_pause=after_pause)
+        names = rung_names(fleet.context) if has_limit or request.all_rungs else [request.rung or TOP_RUNG]
+        rungs = measured(
+            fleet.context, names, request.data, classes, steps.begin, refresh=has_limit, after_pause=after_pause
+        )
     rungs = with_reading(rungs, network, request.files, request.board)
     fitting = within_limits(rungs, birth, request.board)
     wanted = request.rung

@@ -1,4 +1,4 @@
-"""Time every rung of a fleet on this machine, or predict it for a board, before the lower ones are quantized."""
+"""Time the rungs of a fleet on this machine, or predict them for a board, before the lower ones are quantized."""
 
 import json
 import logging
@@ -32,29 +32,31 @@ from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of, with_pixels
 
 OnStep = Callable[[str], object]
+Files = Iterator[tuple[Precision, bytes]]
 PREDICTED: Final = "predicted"
 
 log = logging.getLogger("bitfleet")
 
 
 def measured(
-    context: JobContext, data: Path, classes: int, begin: OnStep, *, refresh: bool, after_pause: bool = False
+    context: JobContext,
+    names: Sequence[str],
+    data: Path,
+    classes: int,
+    begin: OnStep,
+    *,
+    refresh: bool,
+    after_pause: bool = False,
 ) -> dict[str, Rung]:
-    """Return the rungs by name. Without `refresh`, today's earlier timings of this architecture are reused."""
-    top = _at_top(context, begin)
+    """Return these rungs by name. Without `refresh`, today's earlier timings of this architecture are reused."""
+    top = quantize_top(context, begin)
 
     def measure() -> bytes:
-        found = _timed(context, top, _sample(data, context), classes, begin, after_pause=after_pause)
+        files = _files(context, top, names, classes)
+        found = _timed(context, files, _sample(data, context), begin, after_pause=after_pause)
         return json.dumps({name: asdict(rung) for name, rung in found.items()}).encode()
 
-    key = cache.key_of(
-        "timings",
-        str(after_pause),
-        context.job.architecture,
-        str(classes),
-        *_rung_names(context),
-        _conditions(),
-    )
+    key = cache.key_of("timings", str(after_pause), context.job.architecture, str(classes), *names, _conditions())
     rungs = _parsed(cache.cached(key, measure, refresh=refresh, is_lasting=lambda new: not _disturbance(_parsed(new))))
     if why := _disturbance(rungs):
         log.warning("the times are estimated from processor time: %s", why)
@@ -76,7 +78,7 @@ def predicted(context: JobContext, board: str, classes: int, begin: OnStep) -> d
     """Return the rungs by name, with the costs that a fleet expects of a board that has not measured them."""
     network = context.job.network
     found = {}
-    for rung, onnx in _files(context, _at_top(context, begin), classes):
+    for rung, onnx in _files(context, quantize_top(context, begin), rung_names(context), classes):
         cost = _measurement(predict_on_board(board, network, rung), BOARDS[SHORT_NAMES[board][0]])
         pixels = network_of(rung, network).input_shape[-1]
         found[str(rung)] = Rung(str(precision_of(rung)), pixels, len(onnx), cost, str(rung))
@@ -107,7 +109,7 @@ def _measurement(cost: Inference, board: Board) -> Measurement:
     return Measurement(cost.time_ms, cost.energy_mj, cost.source.value, total_mj, up_to=cost.up_to)
 
 
-def _rung_names(context: JobContext) -> list[str]:
+def rung_names(context: JobContext) -> list[str]:
     """Name the ladder's rungs, and any other that has been requested."""
     with context.store.reading() as session:
         return requests.all_rungs(session, context.job)
@@ -128,12 +130,10 @@ def _sample(data: Path, context: JobContext) -> Path:
     return path
 
 
-def _timed(
-    context: JobContext, top: str, pictures: Path, classes: int, begin: OnStep, *, after_pause: bool
-) -> dict[str, Rung]:
-    """Measure every rung with the network's weights and the user's pictures, because the kernels skip zeros."""
+def _timed(context: JobContext, files: Files, pictures: Path, begin: OnStep, *, after_pause: bool) -> dict[str, Rung]:
+    """Measure each rung with the network's weights and the user's pictures, because the kernels skip zeros."""
     found = {}
-    for rung, onnx in _files(context, top, classes):
+    for rung, onnx in files:
         begin(f"measuring {with_pixels(str(rung), context.job.network)}")
         timed = Model(onnx)
         cost = timed.measure(pictures=pictures, after_pause=after_pause)
@@ -141,14 +141,14 @@ def _timed(
     return found
 
 
-def _files(context: JobContext, top: str, classes: int) -> Iterator[tuple[Precision, bytes]]:
+def _files(context: JobContext, top: str, names: Sequence[str], classes: int) -> Files:
     """Yield each rung with a file of its size and speed."""
     model = with_classes(context.models.read(top), classes)
-    for rung in map(parse_rung, _rung_names(context)):
+    for rung in map(parse_rung, names):
         yield rung, roughly_quantized(model, rung)
 
 
-def _at_top(context: JobContext, begin: OnStep) -> str:
+def quantize_top(context: JobContext, begin: OnStep) -> str:
     """Quantize the network for the top rung, which the fleet would do next anyway. Return its digest."""
     begin("quantizing the network")
     with context.store.reading() as session:

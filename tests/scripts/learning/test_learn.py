@@ -162,7 +162,7 @@ def test_two_commands_give_the_answer_beside_a_users_own_modules(home: Path, mod
     shown = typed(tmp_path, "learn", home / "pictures", "--start", home / "small")
     assert re.match(r"\d+ pictures: " + ", ".join(rf"'{name}' \d+" for name in model.classes), shown)
     assert re.search(r"W8A8@32 +32 .* chosen", shown)
-    assert len(re.findall(r"(?m)^W\dA\d", shown)) == len(model.rungs) > 2
+    assert len(re.findall(r"(?m)^W\dA\d", shown)) == len(model.rungs) == 1
     assert "not known yet" in shown
     assert "flips: Pictures are " in shown
     assert (tmp_path / "model.onnx").read_bytes() == model.export(tmp_path / "api.onnx").read_bytes()
@@ -272,11 +272,21 @@ def steady(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.scenario
+@pytest.mark.usefixtures("steady")
+def test_only_rungs_that_could_be_chosen_are_timed(home: Path) -> None:
+    learn = partial(bitfleet.learn, home / "pictures", start=home / "small")
+    assert [str(rung) for rung in learn(rung="W8A8@24").rungs] == ["W8A8@24"]
+    assert len(learn(max_ms=1000).rungs) > 2
+
+
+@pytest.mark.scenario
 def test_timings_are_cached_unless_disturbed_or_a_limit_depends_on_them(home: Path, monkeypatch, caplog) -> None:
     monkeypatch.setattr(rung_costs, "_conditions", lambda: "the same day")
     steps = []
     with closing(Aggregator(fleet_settings(home / "timed", home / "small"))) as fleet:
-        measure = partial(rung_costs.measured, fleet.context, home / "pictures", 3)
+        measure = partial(
+            rung_costs.measured, fleet.context, rung_costs.rung_names(fleet.context), home / "pictures", 3
+        )
         monkeypatch.setattr(quick, "MUCH_WAITING", -1)
         assert all(rung.cost.disturbance for rung in measure(lambda _: None, refresh=False).values())
         assert "the times are estimated from processor time" in caplog.text
