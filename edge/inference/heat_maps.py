@@ -175,7 +175,7 @@ def read_for_drawing(read: Read, input_shape: Shape, pixels: int = DRAWN_PIXELS)
     colours, height, width = input_shape
     size = colours, round(pixels * height / width), pixels
     shape = InputShape(size, crop_of(input_shape), levels_of(input_shape))
-    return Image.fromarray(read(shape).mean(axis=0).astype(np.uint8))
+    return Image.fromarray((read(shape).sum(axis=0, dtype=np.uint16) // colours).astype(np.uint8))
 
 
 def draw(cells_HW: Values, grey: Image.Image) -> Image.Image:

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.api.queries.export import ExportPlan, export_plan, with_card_facts
 from bitfleet.aggregator.api.views.models import rung_namer
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.jobs.job import SOLVED, Job
@@ -26,6 +26,9 @@ from bitfleet.export.errors import ExportError
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.rungs import RungNamer, parse_rung
+
+if TYPE_CHECKING:
+    from bitfleet.aggregator.api.queries.export import ExportPlan
 
 
 def stored_job(state: Path, name: str) -> Job:
@@ -61,19 +64,21 @@ def classes_grow(state: Path, job: str) -> bool:
 
 def rung_file(
     state: Path, job: str, order: Order, version: int | None, fleet: str | None, cache: Cache | None
-) -> tuple[ExportPlan, bytes]:
+) -> tuple["ExportPlan", bytes]:
     """Read the model that an order asks for. Raises ExportError if that needs devices."""
+    from bitfleet.aggregator.api.queries import export  # noqa: PLC0415 (it imports the whole scheduler)
+
     settings = stored_job(state, job)
     blobs = BlobReader(state / state_dir.BLOBS)
     with closing(StoreReader(state_dir.database_of(state))) as store, blobs.held():
         with store.of(job).reading() as session:
-            plan = export_plan(session, settings, order, version=version)
+            plan = export.export_plan(session, settings, order, version=version)
             if plan.version is None:
                 raise ExportError(plan.text)
             row = session.get_one(Model, plan.version)
         model = export_set.file_of(store.of(job), blobs, row, plan.rung, fleet, cache)
         with store.of(job).reading() as session:
-            return plan, with_card_facts(session, row, plan.rung, model)
+            return plan, export.with_card_facts(session, row, plan.rung, model)
 
 
 def device_files(

@@ -90,9 +90,7 @@ class Repository:
             Unreachable: the file is not cached and the hub does not deliver it.
             StartError: the file cannot be stored, or is damaged.
         """
-        client = _client()
-        cached = client.try_to_load_from_cache(self.name, file, revision=self.revision)
-        path = Path(cached) if isinstance(cached, str) else None
+        path = self._cached(file)
         if path is None or not sha256:
             limit = RetryLimit()
             try:
@@ -106,6 +104,13 @@ class Repository:
         if _SHA256.fullmatch(sha256) and _digest(path) != sha256:
             raise StartError(f"{path.resolve()} is damaged, or not {file} of {self.name}: delete it and start again")
         return path
+
+    def _cached(self, file: str) -> Path | None:
+        """A commit's file is found without the client's downloader, which takes long to import."""
+        if os.path.isfile(self.place(file)):  # noqa: PTH113 (this one does not raise PermissionError)
+            return self.place(file)
+        found = _client().try_to_load_from_cache(self.name, file, revision=self.revision)
+        return Path(found) if isinstance(found, str) else None
 
     def _metadata(
         self, file: str, limit: RetryLimit, *, waits: bool, token: Literal[False] | None = None
