@@ -8,7 +8,7 @@ source scripts/lib/environment.sh
 case $name in
 budget) environment bench,dev ;; # with the tests' cameras and fleets
 inference | pictures | training) environment bench ;;
-camera | chaos | cluster | histories | load | page | versions) environment dev ;;
+camera | chaos | cluster | histories | load | page | speed | versions) environment dev ;;
 flower | merge | private)
     environment demo
     flower
@@ -33,7 +33,7 @@ if [ "${folder##*/}" = reproduce ]; then
     exec "$PYTHON" -P -m reproduce "$name" "$@"
 fi
 case $name in
-adopt | claims | demo | idle | labels | ladder | load | page | photographs | robust) ;;
+adopt | claims | demo | idle | labels | ladder | load | page | photographs | robust | speed) ;;
 *) export OMP_NUM_THREADS=1 ;; # what is measured uses one thread, or several processes share the cores
 esac
 exec "$PYTHON" -P -m bench "$name" "$@"

@@ -23,7 +23,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from itertools import chain, cycle
 from pathlib import Path
 from statistics import median
@@ -33,10 +33,11 @@ import psutil
 from evidence import Figure, at_most, measured
 from PIL import Image
 
+from bench.checkouts import ChildrenOf, python_of, tree_cpu_s
 from bench.harness import finish, limited, options, progress, scratch
 from bitfleet.provisioning.source import ROOT
 from bitfleet.simulation.local.photo_fleet import Photographs, found_in
-from bitfleet.simulation.local.processes import Child, Children, ProcessFleet
+from bitfleet.simulation.local.processes import ProcessFleet
 
 PARTS: Final = ("path", "pictures", "age", "size")
 TEST_PICTURES: Final = (0, 300, 3_000)
@@ -67,7 +68,7 @@ def main() -> None:
     arguments = parser.parse_args()
     pythons = {ROOT: Path(sys.executable)}
     if arguments.against:
-        pythons[arguments.against.absolute()] = arguments.against.absolute() / ".venv/bin/python"
+        pythons[arguments.against.absolute()] = python_of(arguments.against)
     samples = {checkout: Samples(list) for checkout in pythons}
     labels = 2 if arguments.quick else LABELS
     tested = list[Figure]()
@@ -117,25 +118,12 @@ def _run_probes(
                     samples[checkout][f"{part}.{name}"].append(seconds)
 
 
-class _ChildrenOf(Children):
-    """Starts the programs of the environment that has this Python."""
-
-    def __init__(self, logs: Path, python: Path) -> None:
-        super().__init__(logs)
-        self._python = python
-
-    def add(self, child: Child) -> Child:
-        program, *arguments = child.command
-        child.command = str(self._python.with_name(Path(program).name)), *arguments
-        return super().add(child)
-
-
 class _Fleet(ProcessFleet):
     start_within_s = 300.0
 
     def __init__(self, python: Path, photographs: Photographs, **settings: str) -> None:
         super().__init__(Path(tempfile.mkdtemp(dir=scratch())), {"training_share": 0.0, "gather_s": 3.0}, settings)
-        self.children = _ChildrenOf(self.folder / "logs", python)
+        self.children = ChildrenOf(self.folder / "logs", python)
         self._photographs = photographs
         self._spare = chain.from_iterable(zip(*(files[2::3] for files in photographs.values()), strict=False))
 
@@ -185,13 +173,7 @@ class _Fleet(ProcessFleet):
 
     def spent_s(self) -> dict[str, float]:
         children = {"aggregator": self.aggregator, **self.agents}
-        return {name: _tree_cpu_s(psutil.Process(child.pid)) for name, child in children.items()}
-
-
-def _tree_cpu_s(process: psutil.Process) -> float:
-    with suppress(psutil.NoSuchProcess):
-        return float(sum(process.cpu_times()[:4]) + sum(map(_tree_cpu_s, process.children())))
-    return 0.0
+        return {name: tree_cpu_s(psutil.Process(child.pid)) for name, child in children.items()}
 
 
 def _time_path(
