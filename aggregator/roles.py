@@ -10,6 +10,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+PRINTED_BY_SERVE: Final = "printed by serve"
+"""The note of the join token that every start prints. Nobody has asked for it, so no device is expected to use it."""
+
 
 class Role(StrEnum):
     """Roles in ascending order. Each includes the permissions of those before it."""

@@ -9,9 +9,9 @@ from sqlalchemy import ColumnElement, exists, func, or_, select, true
 from sqlalchemy.orm import defer
 
 from bitfleet.aggregator.jobs.job import Job
-from bitfleet.aggregator.members import PRINTED_BY_SERVE
 from bitfleet.aggregator.planner.capabilities import rests, why_classifier
 from bitfleet.aggregator.planner.records import DeviceInfo, DeviceReport
+from bitfleet.aggregator.roles import PRINTED_BY_SERVE
 from bitfleet.aggregator.storage import entries, stored_devices
 from bitfleet.aggregator.storage.store import JobSession, per_job
 from bitfleet.aggregator.storage.tables import Applicant, Device, Token

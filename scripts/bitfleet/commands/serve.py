@@ -16,7 +16,7 @@ import typer
 from bitfleet.aggregator.api.client import Client, ClientError, find
 from bitfleet.aggregator.commands.invitation import invitation, url_for_devices
 from bitfleet.aggregator.commands.serve import ConfigOption, JobOptions, ServiceOptions, overrides_of, run
-from bitfleet.aggregator.members import PRINTED_BY_SERVE
+from bitfleet.aggregator.roles import PRINTED_BY_SERVE
 from bitfleet.aggregator.storage.state_dir import LOCAL_AGENT
 from bitfleet.aggregator.transport.mqtt import exit_with_parent
 from bitfleet.common.installation import is_container_image

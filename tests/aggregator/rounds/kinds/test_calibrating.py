@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Opener
 
-from bitfleet.aggregator.members import PRINTED_BY_SERVE, joining
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.roles import PRINTED_BY_SERVE
 from bitfleet.aggregator.storage.tables import BaseStep, Export, Round
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.messages import Offer
