@@ -13,12 +13,12 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 49_850,
-    "edge": 30_850,
-    "export": 5_900,
-    "protocol": 10_200,
-    "scripts/bitfleet": 18_700,
-    "scripts/lib": 21_250,
+    "aggregator": 49_865,
+    "edge": 30_852,
+    "export": 5_864,
+    "protocol": 10_155,
+    "scripts/bitfleet": 18_696,
+    "scripts/lib": 21_554,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}

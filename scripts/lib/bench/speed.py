@@ -1,6 +1,6 @@
 """Time every feature through the interface that users call, beside its floor and beside another checkout.
 
-    scripts/bench/speed --data FOLDER                        about a quarter of an hour
+    scripts/bench/speed --data FOLDER                        about 20 minutes
     scripts/bench/speed --data FOLDER --against CHECKOUT     in turns with another checkout, which has its .venv
     scripts/bench/speed --data FOLDER --parts fleet          only one part of the features
 
@@ -25,6 +25,7 @@ from bench.speed_features import ONLY_HERE, PARTS, Inputs, Program, Timing
 from bitfleet.simulation.local.photo_fleet import found_in
 
 REPEATS: Final = 3
+"""The part `large` takes minutes, which evens out noise by itself, so it runs once."""
 FLOORS: Final = Path(__file__).with_name("speed_floors.py")
 MOST_SHARES: Final = {
     "learn --help": 0.15,
@@ -46,16 +47,17 @@ Samples = defaultdict[str, list[float]]
 
 
 def main() -> None:
-    parser = options(__doc__, quick="one run, without the largest input or limits")
+    parser = options(__doc__, quick="one run, no limits")
     parser.add_argument("--data", type=Path, required=True, metavar="FOLDER", help="class folders of photographs")
     parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="also measure this checkout")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="what to measure")
     arguments = parser.parse_args()
-    inputs = Inputs(found_in(arguments.data), sizes=(600,) if arguments.quick else (600, 3_000))
+    inputs = Inputs(found_in(arguments.data))
     here = Program(Path(sys.executable), scratch() / "here", inputs)
     other = Program(python_of(arguments.against), scratch() / "other", inputs) if arguments.against else None
     own, floors, others = Samples(list), Samples(list), Samples(list)
-    for part in progress(arguments.parts * (1 if arguments.quick else REPEATS), "timing"):
+    repeated = [] if arguments.quick else [part for part in arguments.parts if part != "large"]
+    for part in progress(arguments.parts + repeated * (REPEATS - 1), "timing"):
         for timing in PARTS[part](here):
             own[timing.name].append(timing.cpu_s)
             floors[timing.name].append(_floor_s(timing))

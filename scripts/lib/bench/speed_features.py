@@ -5,8 +5,8 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cached_property
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property, partial
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final, NamedTuple
@@ -39,11 +39,10 @@ class Timing(NamedTuple):
 
 
 class Inputs:
-    """The files that all checkouts get. `sizes` are the numbers of pictures in the large folders."""
+    """The files that all checkouts get."""
 
-    def __init__(self, photographs: Photographs, sizes: Sequence[int]) -> None:
+    def __init__(self, photographs: Photographs) -> None:
         self._photographs = photographs
-        self.sizes = sizes
 
     def pictures(self, count: int, classes: int = 0) -> Path:
         """Return class folders with this many pictures. With `classes`, the photographs are split into that many."""
@@ -114,18 +113,21 @@ def starting(program: Program) -> Iterator[Timing]:
 def learning(program: Program) -> Iterator[Timing]:
     inputs = program.inputs
     program.model()
-    program.run_s("learn", inputs.pictures(60))  # a day's first run times the model
     few = program.copy_of(inputs.pictures(60))
     yield Timing("learn, 60 new pictures", program.run_s("learn", few), program.classifying(60))
     cold_s = program.run_s("learn", few, "--rung", "W4A4@64", BITFLEET_CACHE=str(program.new_folder()))
     yield Timing("learn --rung W4A4@64, empty cache", cold_s, program.classifying(60, "W4A4@64"))
-    for count in inputs.sizes:
-        pictures = program.copy_of(inputs.pictures(count))
-        yield Timing(f"learn, {count:,} new pictures", program.run_s("learn", pictures), program.classifying(count))
-        _add_picture(pictures)
-        yield Timing(f"learn, one picture added to {count:,}", program.run_s("learn", pictures), program.classifying(1))
+    yield from learning_twice(program, 600)
     many = program.copy_of(inputs.pictures(600, classes=100))
     yield Timing("learn, 100 classes", program.run_s("learn", many), program.classifying(600))
+
+
+def learning_twice(program: Program, count: int) -> Iterator[Timing]:
+    program.model()
+    pictures = program.copy_of(program.inputs.pictures(count))
+    yield Timing(f"learn, {count:,} new pictures", program.run_s("learn", pictures), program.classifying(count))
+    _add_picture(pictures)
+    yield Timing(f"learn, one picture added to {count:,}", program.run_s("learn", pictures), program.classifying(1))
 
 
 def _add_picture(pictures: Path) -> None:
@@ -266,9 +268,10 @@ def signing_off(program: Program) -> Iterator[Timing]:
         yield Timing("a test folder of 500 pictures", test_s, program.classifying(500))
 
 
-PARTS: Final = {
+PARTS: Final[Mapping[str, Callable[[Program], Iterator[Timing]]]] = {
     "start": starting,
     "learn": learning,
+    "large": partial(learning_twice, count=3_000),
     "use": using,
     "set-up": setting_up,
     "fleet": serving,
