@@ -16,8 +16,9 @@ from bitfleet.aggregator.api.views.members import (
     agent_table,
     device_agent_table,
 )
-from bitfleet.aggregator.commands.console import JsonOption, Server, report, show_list
+from bitfleet.aggregator.commands.console import Server, report, show_list
 from bitfleet.aggregator.commands.option_groups import with_groups
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.aggregator.members.rollout_plan import SHARES, SOAK_S, TOLERANCE
 from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import text_of

@@ -1,4 +1,4 @@
-"""Commands for disk usage and backups."""
+"""Commands that make and restore backups."""
 
 import json
 import time
@@ -9,17 +9,13 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.console import Group, RenderableType
 
-from bitfleet.aggregator.api.client import parse
-from bitfleet.aggregator.api.views import outcomes
-from bitfleet.aggregator.api.views.fleet import FilesView, StorageView
-from bitfleet.aggregator.commands.console import JsonOption, Server, StateOption, print_json, report, show
+from bitfleet.aggregator.commands.state_options import JsonOption, StateOption
 from bitfleet.aggregator.storage.state_dir import default_state_dir
 from bitfleet.common.number_formats import plural, size
 from bitfleet.common.progress import Progress, ProgressLog
 from bitfleet.common.spelling import spell
-from bitfleet.common.terminal import Table, console, progress_bar, say, shown
+from bitfleet.common.terminal import console, progress_bar, say
 
 
 def backup(
@@ -36,7 +32,7 @@ def backup(
 
     [bold]bitfleet service backup fleet-2026-11-25.tar.gz[/bold]
     """
-    from bitfleet.aggregator.storage import audit
+    from bitfleet.aggregator.storage import waiting_audit
     from bitfleet.aggregator.storage.backup import BEFORE_DAMAGE, back_up
 
     damaged = list[str]()
@@ -46,7 +42,7 @@ def backup(
     for path in kept:
         why = "was the last backup before the damage" if path.suffix == BEFORE_DAMAGE else "was no backup of this fleet"
         say(f"{target} {why}, and is kept as {path}", label="warning", stderr=True)
-    audit.leave(state, "backup", file=str(target.absolute()))
+    waiting_audit.leave(state, "backup", file=str(target.absolute()))
     length = target.stat().st_size
     if as_json:
         print(json.dumps({"file": str(target), "files": files, "bytes": length, "damaged": damaged}))
@@ -99,49 +95,15 @@ def restore_backup(
 
     [bold]bitfleet service restore-backup fleet-2026-11-25.tar.gz --state /var/lib/bitfleet[/bold]
     """
-    from bitfleet.aggregator.storage import audit
-    from bitfleet.aggregator.storage.backup import restore
+    from bitfleet.aggregator.storage import waiting_audit
+    from bitfleet.aggregator.storage.restoring import restore
 
     damaged = list[str]()
     with _showing_progress("restoring") as progress:
         files = restore(source, state, progress, database, damaged.append)
-    audit.leave(state, "restore_backup", file=str(source.absolute()))
+    waiting_audit.leave(state, "restore_backup", file=str(source.absolute()))
     if as_json:
         print(json.dumps({"state": str(state), "files": files, "damaged": damaged}))
     else:
         say(f"restored {plural(files, 'file')} to {state}")
         _name_damaged(damaged)
-
-
-def storage(
-    *,
-    prune: Annotated[
-        bool, typer.Option("--prune", help="Remove old files now. Otherwise they are removed after each round.")
-    ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what --prune would remove.")] = False,
-    server: Server,
-    as_json: JsonOption = False,
-) -> None:
-    """Show how much disk space models, updates and the database take, and how much of it can be freed.
-
-    keep_rounds and keep_mb set how much is kept; files in use are never removed.
-
-    [bold]bitfleet service storage --prune --dry-run[/bold]
-    """
-    if not (prune or dry_run):
-        show(server.get("/storage"), StorageView, _storage_table, as_json=as_json)
-        return
-    old = server.read(StorageView, "/storage").old if dry_run else parse(FilesView, server.post("/storage/prune"))
-    if as_json:
-        print_json(dict(old))
-    else:
-        report(outcomes.pruned(old, dry_run=dry_run))
-
-
-def _storage_table(answer: StorageView) -> RenderableType:
-    table = Table("what", "files", "size")
-    for kind, share in (*answer.kept.items(), ("old", answer.old)):
-        table.add_row(kind, str(share.files), size(share.bytes))
-    table.add_row("database", "", size(answer.database_bytes))
-    limits = f"keep_rounds = {answer.keep_rounds}, keep_mb = {answer.keep_mb}"
-    return Group(table, shown(f"{size(answer.free_bytes)} free; {limits}"))

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from bitfleet.aggregator.commands.console import StateOption
+from bitfleet.aggregator.commands.state_options import StateOption
 from bitfleet.aggregator.storage.state_dir import AUTHORITY, CERTIFICATES
 from bitfleet.aggregator.transport.certificates import REVOKED, SERVER, Authority, backdated, check_names, private_key
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl

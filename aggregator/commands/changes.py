@@ -28,7 +28,6 @@ from bitfleet.aggregator.api.views.changes import (
 from bitfleet.aggregator.api.views.outcomes import Outcome
 from bitfleet.aggregator.commands.console import (
     DeviceArgument,
-    JsonOption,
     Server,
     YesOption,
     confirm_irreversible,
@@ -38,6 +37,7 @@ from bitfleet.aggregator.commands.console import (
     print_json,
     report,
 )
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import say

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 from unicodedata import normalize
 from urllib.parse import quote
@@ -20,7 +19,7 @@ from bitfleet.aggregator.api.views import Table, View
 from bitfleet.aggregator.api.views.devices import DeviceView
 from bitfleet.aggregator.api.views.members import DEVICE
 from bitfleet.aggregator.api.views.models import LadderView
-from bitfleet.aggregator.storage.state_dir import likely_state_dir
+from bitfleet.aggregator.commands.state_options import StateOption
 from bitfleet.common import terminal
 from bitfleet.common.terminal import console, say, shown
 from bitfleet.protocol.model.rungs import RungNamer
@@ -34,17 +33,6 @@ Drawing = RenderableType | Table[Any]
 MAIN: Final = "main"
 """The job that every fleet has."""
 JobOption = Annotated[str, typer.Option(metavar="NAME", help="The job, if the fleet has several.")]
-StateOption = Annotated[
-    Path,
-    typer.Option(
-        "--state",
-        help="State folder of an aggregator on this machine; address and token are read from it.",
-        envvar="BITFLEET_STATE",
-        default_factory=likely_state_dir,
-        show_default="the running aggregator's if there is only one, else ~/.local/state/bitfleet",
-    ),
-]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for scripts.")]
 VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="Show all details.")]
 UrlOption = Annotated[str | None, typer.Option("--url", help="URL of an aggregator on another machine.")]
 DeviceArgument = Annotated[str, typer.Argument(help="Id of the device, or its name.")]

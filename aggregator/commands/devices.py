@@ -46,7 +46,6 @@ from bitfleet.aggregator.api.views.models import gain_text, model_accuracy, mode
 from bitfleet.aggregator.api.views.pins import describe_pin
 from bitfleet.aggregator.commands.console import (
     DeviceArgument,
-    JsonOption,
     Server,
     VerboseOption,
     bar,
@@ -59,6 +58,7 @@ from bitfleet.aggregator.commands.console import (
     show_list,
 )
 from bitfleet.aggregator.commands.fleet import first_device
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.aggregator.planner.records import DeviceChoice
 from bitfleet.aggregator.problems import Kind
 from bitfleet.common import terminal

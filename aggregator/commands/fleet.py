@@ -38,16 +38,8 @@ from bitfleet.aggregator.api.views.models import (
 )
 from bitfleet.aggregator.api.views.pins import pin_cell, pin_sentences
 from bitfleet.aggregator.api.views.rounds import round_state
-from bitfleet.aggregator.commands.console import (
-    MAIN,
-    JobOption,
-    JsonOption,
-    Server,
-    VerboseOption,
-    drawn,
-    show,
-    show_list,
-)
+from bitfleet.aggregator.commands.console import MAIN, JobOption, Server, VerboseOption, drawn, show, show_list
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.ports import LOOPBACK
 from bitfleet.aggregator.problems import Headline, Kind, Problem

@@ -7,7 +7,8 @@ import typer
 from bitfleet.aggregator.api.client import query
 from bitfleet.aggregator.api.views import Time
 from bitfleet.aggregator.api.views.installations import InstallationView, installation_table
-from bitfleet.aggregator.commands.console import JsonOption, Server, device_path, parse_time, show_list
+from bitfleet.aggregator.commands.console import Server, device_path, parse_time, show_list
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.common.terminal import say
 
 

@@ -17,7 +17,6 @@ from bitfleet.aggregator.api.views.rounds import RoundView, round_table, trainin
 from bitfleet.aggregator.commands.console import (
     MAIN,
     JobOption,
-    JsonOption,
     Server,
     display,
     fleet_rung_namer,
@@ -26,6 +25,7 @@ from bitfleet.aggregator.commands.console import (
     show_list,
 )
 from bitfleet.aggregator.commands.invitation import invitation
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.aggregator.model_states import TrainingView
 from bitfleet.common.spelling import NETWORKS, spell
 from bitfleet.common.terminal import say, shown

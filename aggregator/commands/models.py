@@ -25,7 +25,6 @@ from bitfleet.aggregator.api.views.models import (
 from bitfleet.aggregator.commands.console import (
     MAIN,
     JobOption,
-    JsonOption,
     Server,
     YesOption,
     bar,
@@ -38,6 +37,7 @@ from bitfleet.aggregator.commands.console import (
     show,
     warn,
 )
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.aggregator.model_states import RungActivity
 from bitfleet.common import terminal
 from bitfleet.common.files.outputs import make_output_folder, write_output

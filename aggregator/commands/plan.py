@@ -14,7 +14,8 @@ from rich.console import Group
 from bitfleet.aggregator.api.client import Client, parse, query
 from bitfleet.aggregator.api.views.fleet import StatusView
 from bitfleet.aggregator.api.views.rounds import RoundView
-from bitfleet.aggregator.commands.console import MAIN, JsonOption, client, display, print_json
+from bitfleet.aggregator.commands.console import MAIN, client, display, print_json
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.common.number_formats import size
 from bitfleet.common.terminal import Table, shown
 from bitfleet.common.text_files import text_of

@@ -21,9 +21,10 @@ from bitfleet.aggregator.api.views.members import (
     token_table,
     user_table,
 )
-from bitfleet.aggregator.commands.console import DeviceArgument, JsonOption, Server, id_of, report, show_list
+from bitfleet.aggregator.commands.console import DeviceArgument, Server, id_of, report, show_list
 from bitfleet.aggregator.commands.invitation import invitation
 from bitfleet.aggregator.commands.option_groups import with_groups
+from bitfleet.aggregator.commands.state_options import JsonOption
 from bitfleet.aggregator.roles import Role
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import say

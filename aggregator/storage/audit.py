@@ -4,11 +4,8 @@ The log is bounded, and the oldest rows are deleted first. To stop outsiders fro
 counted, and entries for invalid tokens have a quota.
 """
 
-import getpass
 import json
 import logging
-import os
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, is_dataclass
 from inspect import signature
@@ -22,6 +19,7 @@ from sqlalchemy.orm import Session
 from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Audit
+from bitfleet.aggregator.storage.waiting_audit import PREFIX
 
 KEPT: Final = 100_000
 """Number of rows to keep: about 20 MB, enough for years of commands."""
@@ -33,6 +31,8 @@ SECRETS: Final = frozenset({"token", "proof", "request"})
 TEXT_AT_MOST: Final = 500
 AGGREGATOR: Final = Actor("the aggregator", Role.OPERATOR)
 """The actor of automatic decisions; no user can have this name."""
+
+log = logging.getLogger("bitfleet.aggregator")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,35 +93,6 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_plain(each) for each in value]
     return value.hex() if isinstance(value, bytes) else str(value)[:TEXT_AT_MOST]
-
-
-PREFIX: Final = ".audit-"
-"""The prefix of files with waiting entries. Backups skip names that begin with a dot."""
-
-log = logging.getLogger("bitfleet.aggregator")
-
-
-def leave(state: Path, action: str, **detail: str | int) -> None:
-    """Record a command that works directly on the state folder, such as `backup`, under the system user's name.
-
-    Only the running aggregator may write to the database, so the entry waits in a file for `collect`. A read-only or
-    full disk does not fail the command.
-    """
-    part = state / f"{PREFIX}{time.time_ns()}-{os.getpid()}.part"
-    try:
-        entry = {"at": time.time(), "who": _user(), "action": action, "detail": detail}
-        part.write_text(json.dumps(entry), encoding="utf-8")
-        part.chmod(0o644)  # root may be backing up a service user's folder
-        part.replace(part.with_suffix(".json"))
-    except OSError as error:
-        log.warning("this command will be missing from the audit log: cannot write to %s (%s)", state, error.strerror)
-
-
-def _user() -> str:
-    try:
-        return f"{os.environ.get('SUDO_USER') or getpass.getuser()} (shell)"
-    except (KeyError, OSError):  # container users often have no name
-        return f"user {os.getuid()} (shell)"
 
 
 def collect(state: Path, store: Store) -> None:

@@ -1,4 +1,4 @@
-"""Back up a running fleet to a single file, and restore it into an empty folder.
+"""Back up a running fleet to a single file. A fleet with SQLite needs no database library for that.
 
 The file is a tar archive, gzipped if its name ends in .gz or .tgz. It contains a snapshot of the database (always as
 SQLite), the state folder's other files, and finally `backup.json` with the SHA-256 of each. Blobs are
@@ -24,24 +24,16 @@ from itertools import count
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from sqlalchemy import insert, select
-from sqlalchemy.exc import DBAPIError
-
-from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.errors import DISK_FULL, AggregatorError, storage_failure
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
-from bitfleet.aggregator.storage.database import StoreError, is_disk_full
-from bitfleet.aggregator.storage.identity import FLEET_ID, REPAIR_ANYWAY, assign_id
-from bitfleet.aggregator.storage.state_dir import SERVER_KEY
-from bitfleet.aggregator.storage.store import Store, StoreReader
-from bitfleet.aggregator.storage.tables import BOOT, Base, KeyValue, Pause, Round
+from bitfleet.aggregator.storage.state_dir import FLEET_ID, REPAIR_ANYWAY, SERVER_KEY
 from bitfleet.common.files.cache import UNPACKED
 from bitfleet.common.files.formats import TAR
 from bitfleet.common.files.outputs import open_output
 from bitfleet.common.files.remembered import MEMORY_FILE, Memory
 from bitfleet.common.files.tar import tarfile
-from bitfleet.common.files.writing import OWNER_ONLY, sync_path
-from bitfleet.common.os_errors import REMEDIES
+from bitfleet.common.files.writing import OWNER_ONLY
 from bitfleet.common.progress import Progress
 from bitfleet.protocol.wire.signing import KEY_BYTES
 
@@ -80,7 +72,7 @@ def _read_without_secrets(path: Path) -> bytes:
         return b""  # it stays damaged, so that a restored fleet asks for its settings
 
 
-def _reject_broken_link(path: Path) -> None:
+def reject_broken_link(path: Path) -> None:
     if path.is_symlink() and not path.exists():
         raise BackupError(f"{path} is a link to {path.readlink()}, which does not exist: is its disk mounted?")
 
@@ -112,17 +104,13 @@ def _files(path: Path, skipped: set[Path]) -> Iterator[Path]:
     elif path.is_file():
         yield path
     else:
-        _reject_broken_link(path)
+        reject_broken_link(path)
 
 
-# --- writing and restoring a backup ---
+# --- writing a backup ---
 
 INDEX: Final = "backup.json"
 FORMAT: Final = 1
-UNCOUNTED: Final = (
-    "the fleet was restored from a backup, which lacks the private rounds since then: add their number to earlier in"
-    " the job's private, restart, and resume"
-)
 _IDENTITY: Final = (FLEET_ID, SERVER_KEY)
 """The files that tell whose backup an archive is. They come first in it."""
 _FASTEST: Final = 1
@@ -163,7 +151,7 @@ def back_up(
         StoreError: its database is on a server and cannot be read.
         OSError, OutputError: the backup cannot be written; nothing is left behind.
     """
-    _reject_broken_link(state / state_dir.BLOBS)
+    reject_broken_link(state / state_dir.BLOBS)
     database = state_dir.database_of(state)
     if isinstance(database, Path) and not database.is_file():
         raise BackupError(f"{state} holds no {state_dir.DATABASE}: expected an aggregator's state folder")
@@ -178,12 +166,12 @@ def back_up(
                 _copy(database, snapshot)
                 files = {state_dir.DATABASE: snapshot} | _list_files(state, {real})
                 written = _write(file, target.suffix in {".gz", ".tgz"}, files, progress)
-                is_damaged = _damaged(snapshot, blobs, on_damage, intact=_sound_blobs(written))
+                is_damaged = count_damaged(snapshot, blobs, on_damage, intact=_sound_blobs(written))
             file.flush()
             if kept := _keep_earlier(real, written, is_damaged=bool(is_damaged)):
                 on_kept(kept)
-    except (OSError, sqlite3.Error, DBAPIError) as error:
-        if is_disk_full(error):
+    except Exception as error:
+        if storage_failure(error) == DISK_FULL:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(target)) from error
         if getattr(error, "sqlite_errorname", "") in {"SQLITE_CORRUPT", "SQLITE_NOTADB"}:
             raise BackupError(f"database {database} is damaged ({error}): restore a backup") from error
@@ -219,7 +207,7 @@ def _identity_in(backup: Path) -> dict[str, str] | None:
     return found
 
 
-def _damaged(database: Path, blobs: BlobReader, on_damage: OnDamage, intact: Collection[str] = ()) -> int:
+def count_damaged(database: Path, blobs: BlobReader, on_damage: OnDamage, intact: Collection[str] = ()) -> int:
     """Check a database, the key, all blobs, and that those in use exist. Count the missing or damaged files.
 
     `intact` has the blobs that were just verified.
@@ -254,8 +242,9 @@ def _copy(database: Path | str, snapshot: Path) -> None:
         with closing(sqlite3.connect(database)) as live, closing(sqlite3.connect(snapshot)) as copy:
             live.backup(copy)
         return
-    with closing(StoreReader(database)) as source, closing(Store(snapshot)) as target:
-        copy_all(source, target)
+    from bitfleet.aggregator.storage.copying import copy_to_file  # noqa: PLC0415 (SQLAlchemy is slow to import)
+
+    copy_to_file(database, snapshot)
 
 
 def _remove_abandoned(parent: Path) -> None:
@@ -298,7 +287,7 @@ def _write(file: BinaryIO, is_gzipped: bool, files: Mapping[str, Path], progress
             path = files[name]
             try:
                 source = io.BytesIO(_read_without_secrets(path)) if path.name == MEMORY_FILE else path.open("rb")
-            except FileNotFoundError:  # a running agent replaces its files; `_damaged` names a missing blob
+            except FileNotFoundError:  # a running agent replaces its files; `count_damaged` names a missing blob
                 continue
             with source:
                 digests[name] = _add(archive, name, source, count_bytes)
@@ -324,130 +313,3 @@ def _add(archive: tarfile.TarFile, name: str, source: BinaryIO, on_read: Callabl
     reader = _HashingReader(source, on_read)
     archive.addfile(entry, reader)
     return reader.digest.hexdigest()
-
-
-def restore(
-    source: Path, state: Path, progress: Progress, database: str = "", on_damage: OnDamage = lambda _: None
-) -> int:
-    """Restore a backup, and return the number of files.
-
-    Args:
-        source: the backup file.
-        state: the new state folder, which must be empty or not exist.
-        progress: counts the bytes of the archive.
-        database: the URL of an empty PostgreSQL database. By default, rows stay in a SQLite file in the folder.
-        on_damage: hears of files that were damaged before the backup was made.
-
-    Raises:
-        BackupError: the archive is invalid, damaged or incomplete, or the folder is not empty.
-        StoreError: this version cannot read the backup's database, or the target database is not empty.
-        OSError: the folder cannot be written; nothing is left behind.
-    """
-    _reject_broken_link(state)
-    if state.exists() and any(state.iterdir()):
-        raise BackupError(f"state folder {state} is not empty: move it, or restore into another folder")
-    state = state.resolve()  # a link stays, and the files go to its disk
-    fresh = state.with_name(f".{state.name}.restoring")
-    shutil.rmtree(fresh, ignore_errors=True)
-    fresh.mkdir(mode=0o700, parents=True)
-    try:
-        files = _unpack(source, fresh, progress)
-        _prepare_restored(fresh / state_dir.DATABASE)
-        _damaged(fresh / state_dir.DATABASE, BlobReader(fresh / state_dir.BLOBS), on_damage)
-        if database:
-            _move(fresh, database)
-        if state.exists():
-            state.rmdir()
-        fresh.rename(state)
-    except BaseException:
-        shutil.rmtree(fresh, ignore_errors=True)
-        raise
-    sync_path(state.parent)
-    return files
-
-
-def _unpack(source: Path, folder: Path, progress: Progress) -> int:
-    found: dict[str, str] = {}
-    try:
-        size_bytes = source.stat().st_size
-        with source.open("rb") as file, tarfile.open(fileobj=file) as archive:
-            for member in archive:
-                progress(file.tell(), size_bytes)
-                archive.extract(member, folder, filter="data")
-                found[member.name] = sha256((folder / member.name).read_bytes()).hexdigest()
-    except (tarfile.TarError, EOFError, OSError, zlib.error) as error:
-        if isinstance(error, OSError) and error.errno and (error.filename is None or error.errno in REMEDIES):
-            error.filename = error.filename or str(folder.parent)
-            raise
-        raise BackupError(f"backup {source}: incomplete or invalid archive: {error}") from error
-    progress(size_bytes, size_bytes)
-    found.pop(INDEX, None)
-    expected = _index(source, folder / INDEX)
-    wrong = sorted(name for name in expected.keys() | found.keys() if expected.get(name) != found.get(name))
-    if wrong:
-        raise BackupError(
-            f"backup {source}: {wrong[0]} is missing or damaged, {len(wrong)} of {len(expected)} files are affected"
-        )
-    return len(found)
-
-
-def _index(source: Path, path: Path) -> dict[str, str]:
-    try:
-        index = json.loads(path.read_bytes())
-        path.unlink()
-        form = index["format"]
-        files = dict(index["files"])
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise BackupError(
-            f"backup {source}: no readable {INDEX} at its end: it is truncated, or not a bitfleet backup"
-        ) from error
-    if form != FORMAT:
-        raise BackupError(f"backup {source} has format {form}: this version reads {FORMAT}")
-    return files
-
-
-def _prepare_restored(database: Path) -> None:
-    """Account for what happened after the backup was made.
-
-    Devices reject boot numbers below the last one they saw, so the boot counter jumps to the current Unix time. Private
-    jobs are paused, because their privacy accounts lack the later rounds. The fleet gets a new id, because its files
-    and rows no longer fit those that it has left behind.
-    """
-    store = Store(database)
-    try:
-        assign_id(database.parent, store)
-        with store.transaction() as session:
-            session.merge(KeyValue(name=BOOT, value=str(int(time.time())).encode()))
-            private = {job for job, votes in session.execute(select(Round.job, Round.votes)) if votes}
-            for job in sorted(private):
-                session.merge(Pause(job=job, because=UNCOUNTED))
-    finally:
-        store.close()
-
-
-def _move(state: Path, url: str) -> None:
-    """Copy the rows to a server and remove the file."""
-    file = state / state_dir.DATABASE
-    with closing(StoreReader(file)) as source, closing(Store(url)) as target:
-        copy_all(source, target)
-    for part in state.glob(f"{file.name}*"):  # including the journal
-        part.unlink()
-    state_dir.note_database(state, url)
-
-
-PORTION: Final = 1000
-"""Number of rows held in memory at a time."""
-
-
-def copy_all(source: StoreReader, target: Store) -> None:
-    """Copy a snapshot of all rows in one transaction; raise StoreError if the target is not empty."""
-    tables = Base.metadata.sorted_tables  # referenced tables come first
-    with source.engine.connect() as reading, target.database.writing() as writing:
-        for table in tables:
-            if writing.execute(select(table).limit(1)).first() is not None:
-                raise StoreError(f"database {target.database} already contains a fleet: expected an empty one")
-        for table in tables:
-            rows = reading.execution_options(yield_per=PORTION).execute(select(table)).mappings()
-            for portion in rows.partitions():
-                writing.execute(insert(table), [dict(row) for row in portion])
-        target.database.count_on(writing, tables)

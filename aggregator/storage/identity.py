@@ -15,15 +15,11 @@ from sqlalchemy import Connection, inspect, text
 
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
-from bitfleet.aggregator.storage.state_dir import SERVER_KEY, StateDirError
+from bitfleet.aggregator.storage.state_dir import FLEET_ID, REPAIR_ANYWAY, SERVER_KEY, StateDirError
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import KeyValue
 from bitfleet.common.files.writing import write_atomic
 
-FLEET_ID: Final = "fleet-id"
-"""The name of the file in the folder, and of the entry in the database."""
-REPAIR_ANYWAY: Final = "repair-anyway"
-"""The owner creates this file in the folder to confirm that missing files will not come back."""
 STRAY_FILES: Final = 3
 """An interrupted step leaves a few files without rows. A fleet's first version alone has more."""
 

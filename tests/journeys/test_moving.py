@@ -15,7 +15,8 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
 from bitfleet.aggregator import ports
-from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.backup import back_up
+from bitfleet.aggregator.storage.restoring import restore
 from bitfleet.common.progress import ignore
 from bitfleet.edge.connection.join import TokenRefused
 from bitfleet.edge.connection.locator import Locator, Moved

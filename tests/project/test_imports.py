@@ -81,6 +81,13 @@ def test_a_query_to_a_running_aggregator_loads_no_server_and_no_solver() -> None
     assert {"fastapi", "onnx", "onnxruntime", "scipy", "sqlalchemy"}.isdisjoint(loaded.stdout.split())
 
 
+def test_a_backup_loads_neither_the_database_library_nor_the_apis_client() -> None:
+    modules = "bitfleet.aggregator.commands.backup, bitfleet.aggregator.storage.backup"
+    loads = f"import sys, {modules}, bitfleet.aggregator.storage.waiting_audit; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert {"pydantic", "sqlalchemy", "urllib3"}.isdisjoint(loaded.stdout.split())
+
+
 def test_a_service_does_not_load_the_solver_until_it_is_needed() -> None:
     loads = "import sys, bitfleet.aggregator.server.service; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)

@@ -12,6 +12,7 @@ FACING_USERS = (
     "*/cli.py",
     "*/commands/*.py",
     "aggregator/storage/backup.py",
+    "aggregator/storage/restoring.py",
     "edge/measure/*.py",
     "export/**/*.py",
     "scripts/bitfleet/*.py",

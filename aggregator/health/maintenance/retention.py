@@ -35,7 +35,7 @@ from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round, terms
 from bitfleet.aggregator.storage import stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.blobs import MB, BlobReader, Blobs
 from bitfleet.aggregator.storage.entries import Withdrawal
-from bitfleet.aggregator.storage.identity import REPAIR_ANYWAY
+from bitfleet.aggregator.storage.state_dir import REPAIR_ANYWAY
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
     FINISHED,

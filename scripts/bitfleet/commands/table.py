@@ -62,7 +62,8 @@ _JOB: Final = _of(f"{_A}.jobs", "add remove rounds pause resume abort privacy", 
 )
 _SERVICE: Final = (
     _of("bitfleet.commands.service", "install uninstall")
-    | _of(f"{_A}.backup", "backup restore_backup storage")
+    | _of(f"{_A}.backup", "backup restore_backup")
+    | _of(f"{_A}.storage", "storage")
     | _of(f"{_A}.users", "user audit")
     | _of(f"{_A}.serve", "notify_test")
     | _of(f"{_A}.broker", "broker_config")

@@ -22,7 +22,8 @@ from bitfleet.aggregator.commands.console import parse_time
 from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage import state_dir, stored_installations
-from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.backup import back_up
+from bitfleet.aggregator.storage.restoring import restore
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import Device, Export, Installation
 from bitfleet.protocol.wire.envelope import seal

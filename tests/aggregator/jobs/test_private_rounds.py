@@ -15,7 +15,8 @@ from bitfleet.aggregator.api.queries.fleet import privacy_view
 from bitfleet.aggregator.commands.jobs import privacy_account
 from bitfleet.aggregator.jobs import privacy
 from bitfleet.aggregator.jobs.checked import Private
-from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.backup import back_up
+from bitfleet.aggregator.storage.restoring import restore
 from bitfleet.aggregator.storage.tables import Model, Pause, Round, Task, Update
 from bitfleet.edge.agent.tasks import vote
 from bitfleet.protocol.codec.layout import layout_of_head

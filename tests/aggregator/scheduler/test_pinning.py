@@ -22,7 +22,7 @@ from bitfleet.aggregator.planner.rungs.reasons import Code
 from bitfleet.aggregator.rounds import activity, rollback
 from bitfleet.aggregator.rounds.rollback import Restored
 from bitfleet.aggregator.scheduler import decisions, pinning
-from bitfleet.aggregator.storage import backup
+from bitfleet.aggregator.storage import backup, restoring
 from bitfleet.aggregator.storage.blobs import Keep
 from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.common.progress import ignore
@@ -193,7 +193,7 @@ def test_a_restored_backup_has_the_pins_and_their_files(ladder: Ladder, tmp_path
     ladder.rest()
     assert files(ladder) != tested
     fleet.folder = tmp_path / "restored"
-    backup.restore(tmp_path / "backup.tar", fleet.folder, ignore)
+    restoring.restore(tmp_path / "backup.tar", fleet.folder, ignore)
     fleet.restart()
     for name in "abc":
         ladder.wake(name)

@@ -15,7 +15,8 @@ from bitfleet.aggregator.config import Config, ConfigError
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.server import starting
 from bitfleet.aggregator.server.assembly import assemble_fleet
-from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.backup import back_up
+from bitfleet.aggregator.storage.restoring import restore
 from bitfleet.aggregator.storage.tables import Applicant
 from bitfleet.common.files.remembered import MEMORY_FILE, SettingsError
 from bitfleet.common.progress import ignore

@@ -18,7 +18,7 @@ from support.inputs.bundles import small_bundle
 from bitfleet.aggregator.api.users import DAY_S, ENTRIES_PER_DAY
 from bitfleet.aggregator.api.views.audit import describe_details
 from bitfleet.aggregator.roles import ANONYMOUS, LOCAL, Actor, Role
-from bitfleet.aggregator.storage import audit
+from bitfleet.aggregator.storage import audit, waiting_audit
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.tables import Audit, Model
 
@@ -118,7 +118,7 @@ def test_a_backup_is_recorded_once_even_if_the_first_try_fails(
 
     target = str(tmp_path / "fleet.tar")
     run_command(http, "backup", target, "--state", str(fleet.folder))
-    (fleet.folder / f"{audit.PREFIX}0.json").write_text("{")
+    (fleet.folder / f"{waiting_audit.PREFIX}0.json").write_text("{")
     rename("audit", "away")
     with pytest.raises(OperationalError):
         audit.collect(fleet.folder, fleet.shared.store)

@@ -12,7 +12,8 @@ from support.fleets.fleet import JOB, Fleet, Opener
 
 from bitfleet.aggregator.models import test_pictures
 from bitfleet.aggregator.storage import state_dir
-from bitfleet.aggregator.storage.backup import BackupError, back_up, restore
+from bitfleet.aggregator.storage.backup import BackupError, back_up
+from bitfleet.aggregator.storage.restoring import restore
 from bitfleet.aggregator.storage.tables import BOOT, KeyValue
 from bitfleet.common.files.remembered import MEMORY_FILE, Memory
 from bitfleet.datasets.stored_folds import TRAINED_FOLDS_FILE

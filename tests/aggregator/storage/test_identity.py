@@ -13,9 +13,17 @@ from support.inputs.schema_4 import released_database
 
 from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.server.assembly import assemble_fleet
-from bitfleet.aggregator.storage.backup import back_up, restore
-from bitfleet.aggregator.storage.identity import FLEET_ID, REPAIR_ANYWAY
-from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE, SERVER_KEY, StateDirError, server_key
+from bitfleet.aggregator.storage.backup import back_up
+from bitfleet.aggregator.storage.restoring import restore
+from bitfleet.aggregator.storage.state_dir import (
+    BLOBS,
+    DATABASE,
+    FLEET_ID,
+    REPAIR_ANYWAY,
+    SERVER_KEY,
+    StateDirError,
+    server_key,
+)
 from bitfleet.aggregator.storage.store import Store
 
 ENDLESS = replace(JOB, rounds=0)

@@ -13,7 +13,7 @@ from sqlalchemy import insert, select, text
 
 from bitfleet.aggregator.scheduler.tasks import offer_of, terms_of
 from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.backup import restore
+from bitfleet.aggregator.storage.restoring import restore
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import JobSession, Store
 from bitfleet.aggregator.storage.tables import MAIN, Audit, Base, Round, RoundCode, Task

@@ -25,9 +25,10 @@ from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
 from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage import history, migrations, state_dir
-from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.backup import back_up
 from bitfleet.aggregator.storage.database import StoreError
 from bitfleet.aggregator.storage.postgres import Postgres
+from bitfleet.aggregator.storage.restoring import restore
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, Base, Device, Export
 from bitfleet.protocol.wire.installations import Installed

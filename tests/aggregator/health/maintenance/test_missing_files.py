@@ -14,8 +14,7 @@ from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind, Severity
 from bitfleet.aggregator.health.maintenance import repair, retention
 from bitfleet.aggregator.models import backbone
-from bitfleet.aggregator.storage.identity import REPAIR_ANYWAY
-from bitfleet.aggregator.storage.state_dir import BLOBS
+from bitfleet.aggregator.storage.state_dir import BLOBS, REPAIR_ANYWAY
 
 
 @pytest.fixture
