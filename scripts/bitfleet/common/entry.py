@@ -77,6 +77,9 @@ def starting(command: str, extra: str) -> Iterator[None]:
     """Prepare the terminal, and exit without a traceback for a missing extra, an argument in Latin-1, or Ctrl-C."""
     replace_unprintable()
     os.environ.pop("MPLBACKEND", None)  # plots go into files, and a notebook's backend may not be installed here
+    # By default, each of NumPy's threads spins for a tenth of a second after the import, and after every product.
+    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "20")  # as a power of two, in processor cycles
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "true")  # looking for them reads every installed package
     try:
         yield
     except KeyboardInterrupt:
