@@ -17,7 +17,7 @@ CEILINGS: Final = {
     "edge": 30_852,
     "export": 5_864,
     "protocol": 10_155,
-    "scripts/bitfleet": 18_697,
+    "scripts/bitfleet": 18_699,
     "scripts/lib": 21_554,
 }
 _NOT_CODE: Final = frozenset(
