@@ -18,7 +18,7 @@ CEILINGS: Final = {
     "export": 5_864,
     "protocol": 10_155,
     "scripts/bitfleet": 18_699,
-    "scripts/lib": 21_554,
+    "scripts/lib": 21_555,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}

@@ -13,6 +13,7 @@ import os
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -58,12 +59,12 @@ def main() -> None:
     own, floors, others = Samples(list), Samples(list), Samples(list)
     repeated = [] if arguments.quick else [part for part in arguments.parts if part != "large"]
     for part in progress(arguments.parts + repeated * (REPEATS - 1), "timing"):
-        for timing in PARTS[part](here):
+        compared = PARTS[part](other) if other and part not in ONLY_HERE else ()
+        for timing, other_timing in zip_longest(PARTS[part](here), compared):  # in turns, since the machine drifts
             own[timing.name].append(timing.cpu_s)
             floors[timing.name].append(_floor_s(timing))
-        if other and part not in ONLY_HERE:
-            for timing in PARTS[part](other):
-                others[timing.name].append(timing.cpu_s)
+            if other_timing:
+                others[timing.name].append(other_timing.cpu_s)
     figures = limited(_figures(own, floors, others), arguments)
     finish(arguments, figures, ("numpy", "onnxruntime", "pillow", "sqlalchemy"), _table(list(own), figures))
 
