@@ -9,12 +9,16 @@ from numbers import Real
 from pathlib import Path
 from typing import Final
 
+import numpy as np
+
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.common.files.cache import delete_expired
+from bitfleet.common.progress import ignore
 from bitfleet.datasets.dataset import DataError
+from bitfleet.datasets.fit import Colours
 from bitfleet.datasets.load import open_source
-from bitfleet.datasets.source import LabelledPictures, StoredFiles
+from bitfleet.datasets.source import ANY_SHAPE, LabelledPictures, StoredFiles
 from bitfleet.datasets.source_levels import LevelsFinder, files_of
 from bitfleet.edge.agent.birth import abilities
 from bitfleet.edge.agent.pictures import TRY_S
@@ -211,7 +215,7 @@ def birth_of(data: Path) -> Birth:
 
 def _birth_of(source: LabelledPictures, known: tuple[str, ...] = ()) -> Birth:
     data = source.source
-    counted = source.counted(None, TRY_S if len(source.pictures) <= READ_FIRST else 0.0)
+    counted = source.counted(None, TRY_S if _is_worth_trying(source) else 0.0)
     labels_N = counted.labels_N
     names = tuple(source.class_names)
     if not names:
@@ -224,6 +228,15 @@ def _birth_of(source: LabelledPictures, known: tuple[str, ...] = ()) -> Birth:
     birth = replace(birth, codecs=(*birth.codecs, REMEMBERS_FOLDS))
     levels = LevelsFinder().find(files_of(source))
     return replace(birth, classes=sendable(names), class_source=ClassSource.FOLDERS, levels=str(levels or ""))
+
+
+def _is_worth_trying(source: LabelledPictures) -> bool:
+    """Whether to look for unreadable pictures now. A large source needs that only if a class may have no others."""
+    if len(source.pictures) <= READ_FIRST:
+        return True
+    _, labels_N = source.indexed(None)
+    _, firsts_K = np.unique(labels_N, return_index=True)
+    return bool(source.pictures.chosen(firsts_K).unreadable(TRY_S, ANY_SHAPE, Colours(), ignore))
 
 
 def _test_split(data: Path, classes: tuple[str, ...]) -> Splits | None:

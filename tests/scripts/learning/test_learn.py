@@ -27,6 +27,7 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
 import bitfleet
+from bitfleet import learning
 from bitfleet.edge.measure import quick
 from bitfleet.edge.system.board import processor
 from bitfleet.export.writer import attach_metadata
@@ -277,6 +278,18 @@ def test_only_rungs_that_could_be_chosen_are_timed(home: Path) -> None:
     learn = partial(bitfleet.learn, home / "pictures", start=home / "small")
     assert [str(rung) for rung in learn(rung="W8A8@24").rungs] == ["W8A8@24"]
     assert len(learn(max_ms=1000).rungs) > 2
+
+
+def test_a_large_folder_is_decoded_first_only_if_a_class_may_be_unreadable(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(learning, "READ_FIRST", 2)
+    link(tmp_path, {name: photographs(name)[:2] for name in ("flower", "pagoda")})
+    (tmp_path / "pagoda/z.jpg").write_text("broken")
+    assert learning.birth_of(tmp_path).samples == 5
+    for file in (tmp_path / "pagoda").iterdir():
+        file.unlink()
+    (tmp_path / "pagoda/z.jpg").write_text("broken")
+    with pytest.raises(bitfleet.Error, match="readable pictures only of 'flower'"):
+        learning.birth_of(tmp_path)
 
 
 @pytest.mark.scenario
