@@ -223,7 +223,9 @@ def feature_scale(context: JobContext, row: Model) -> FeatureScale:
     if scale is None:
         integers = context.models.read(digest)
         precision = backbone.precision_at(row)
-        codes = cache.cached(cache.key_of("noise", digest, row.rung), partial(_noise_codes, integers, precision))
+        compute = partial(_noise_codes, integers, precision)
+        # What a fleet has learned stays out of the cache, so that the fleet can remove it.
+        codes = compute() if row.trained else cache.cached(cache.key_of("noise", digest, row.rung), compute)
         noise_NI = np.frombuffer(codes, np.uint8).reshape(2 * OF_RANDOM_PIXELS, -1)
         scale = FeatureScale(backbone.features_step(integers, precision), noise_NI)
         if len(_SCALES) >= KEPT_SCALES:
