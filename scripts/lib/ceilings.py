@@ -13,11 +13,11 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 49_900,
+    "aggregator": 49_901,
     "edge": 30_852,
     "export": 5_864,
     "protocol": 10_155,
-    "scripts/bitfleet": 18_699,
+    "scripts/bitfleet": 18_708,
     "scripts/lib": 21_555,
 }
 _NOT_CODE: Final = frozenset(
