@@ -14,7 +14,7 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
     "aggregator": 49_901,
-    "edge": 30_852,
+    "edge": 30_854,
     "export": 5_864,
     "protocol": 10_155,
     "scripts/bitfleet": 18_708,

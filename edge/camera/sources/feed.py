@@ -222,8 +222,9 @@ class Feed:
         while not self._stopping.is_set() and self._wanted.wait() and not self._stopping.is_set():
             began_s = time.monotonic()
             pause_s = 0.0
+            was_idle = False
             try:
-                self._read()
+                was_idle = self._read()
             except LoginRejected as error:
                 rejections = 0 if self.last_frame_s > began_s else rejections
                 pause_s = REJECTED_S[min(rejections, len(REJECTED_S) - 1)]
@@ -236,9 +237,9 @@ class Feed:
                     log.error("unexpected error while reading the camera:\n%s", "".join(format_tb(error.__traceback__)))  # noqa: TRY400
                 self._failure = f"cannot read the camera: {type(error).__name__}"
             self._is_kept_open = False
-            if self._takes_one:
+            if self._takes_one and not was_idle:  # otherwise a look may have begun while the source was closing
                 self._wanted.clear()
-            was_closed = self.is_resting and not self._failure
+            was_closed = (was_idle or self.is_resting) and not self._failure
             self._wake()
             if was_closed:
                 continue
@@ -250,7 +251,8 @@ class Feed:
     def _takes_one(self) -> bool:
         return self.is_paced and self.is_continuous
 
-    def _read(self) -> None:
+    def _read(self) -> bool:
+        """Return whether the source was closed because no frame was wanted."""
         opened_s = time.monotonic()
         longest_s = FIRST_FRAME_S + self._every_s
         self._patience.start()
@@ -258,7 +260,7 @@ class Feed:
         with self.sensor.switched_on(), closing(self._source.frames()) as frames:
             for frame in frames:
                 if self._stopping.is_set() or (self.is_resting and not self._stays_open()):
-                    return
+                    return True
                 if self.is_resting:
                     self._patience.start()
                     continue
@@ -270,7 +272,7 @@ class Feed:
                     self.last_frame_s = self._heard_s
                     self._put(frame)
                     if self._takes_one and not self._is_kept_open:
-                        return
+                        return False
                     if self._takes_one:
                         self._wanted.clear()
                         self._wake()
@@ -279,6 +281,7 @@ class Feed:
                 elif self._source.is_polled:
                     self._pay_for_polling()
                 self._patience.start()
+        return False
 
     def _stays_open(self) -> bool:
         is_held_back = self.is_paced and time.monotonic() - self.last_frame_s > LONGEST_OPEN_S

@@ -32,6 +32,7 @@ with open(sys.argv[-1].removeprefix("location="), "wb") as out:
         time.sleep(0.02)
 time.sleep(0.2)
 note("closed")
+time.sleep(float(os.environ.get("LINGERS_S", 0)))
 """
 
 
@@ -80,6 +81,7 @@ def test_it_stays_open_between_pictures_and_is_closed_at_the_end(events, tmp_pat
 
 def test_a_budget_that_allows_no_look_closes_it_in_the_end(events, tmp_path, monkeypatch):
     monkeypatch.setattr(feed, "LONGEST_OPEN_S", 0.1)
+    monkeypatch.setenv("LINGERS_S", "0.5")  # the next look begins while the program is still ending
     with watching(tmp_path, is_paced=True) as view:
         look(view)
         eventually(lambda: events() == ["opened", "closed"], "the camera to close", 60)
