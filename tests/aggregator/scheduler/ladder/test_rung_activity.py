@@ -22,7 +22,7 @@ def report(device: ScriptedDevice, **fields) -> None:
 
 
 def test_the_manual_explains_every_code() -> None:
-    page = (ROOT / "docs" / "reference" / "rungs.md").read_text()
+    page = (ROOT / "docs" / "guides" / "export.md").read_text()
     assert [why for why in Why if f"`{why}`" not in page] == []
 
 
