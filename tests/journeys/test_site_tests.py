@@ -38,6 +38,7 @@ def test_each_device_states_what_its_own_file_gets(tmp_path: Path) -> None:
         link(yard, MISLABELLED)
         fleet.join("door", LABELLED, meter="none")
         fleet.join("yard", {}, meter="none")
+        fleet.wait(lambda: all(map(fleet.api.is_online, fleet.agents)), "both have joined")
         fleet.wait(lambda: result_on("door") and result_on("yard"), "both have tested their files")
 
         assert fleet.newest()["coverage"] == dict.fromkeys(CLASSES, 10)
