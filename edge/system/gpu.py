@@ -1,0 +1,25 @@
+"""Finds the PyTorch that may train on this machine's GPU, without importing it."""
+
+import os
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from bitfleet.common.installation import installed_version
+from bitfleet.edge.system.board import has_nvidia_gpu
+
+OWN_PYTHON: Final = Path("/opt/bitfleet-gpu/bin/python")
+"""`flash jetson --gpu` installs it with PyTorch, for the trainer's process alone."""
+
+
+def gpu_python() -> str:
+    """Return the Python that trains on the GPU."""
+    return str(OWN_PYTHON) if OWN_PYTHON.exists() else sys.executable
+
+
+def has_gpu_pytorch() -> bool:
+    """Whether a GPU is worth a trial. Only a real step shows whether PyTorch has code for it."""
+    if not has_nvidia_gpu() or os.environ.get("CUDA_VISIBLE_DEVICES") in {"", "-1"}:
+        return False
+    return OWN_PYTHON.exists() or (find_spec("torch") is not None and "+cpu" not in installed_version("torch"))
