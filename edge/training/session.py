@@ -6,16 +6,16 @@ The same task, base, pictures and kind of learner give identical results, becaus
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final, Protocol
 
 import numpy as np
-from PIL import Image
 
 from bitfleet.datasets import Dataset, Pictures
 from bitfleet.datasets.dataset import Labels, Numbers, split_numbers
+from bitfleet.edge.training.augmentation import Batch, Crop, Shift, View, variations
 from bitfleet.edge.training.task import (
     SPLIT_SEED,
     Progress,
@@ -29,101 +29,11 @@ from bitfleet.edge.training.task import (
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.classifier.feature_sums import HELD_OUT_FOLDS, fold_of
-from bitfleet.protocol.classifier.flips import Turn, turned
 from bitfleet.protocol.costs.training_memory import MEASURE_BATCH
-from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Norm, Shape, Tensors
+from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Norm, Tensors
 from bitfleet.protocol.model.method import Method, trained_network, trained_part
 from bitfleet.protocol.model.precision import Float32, Precision, parse_several
 from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
-
-# --- Random changes to training pictures ---
-
-MAX_SHIFT: Final = 2
-"""The augmentation shift in pixels: enough to prevent memorising a few hundred pictures, too small to crop objects."""
-SMALLEST_CROP: Final = 0.6
-"""The smallest random crop, as a fraction of each side."""
-ZOOM: Final = (0.72, 1.14)
-"""The part of each side that `varied` shows."""
-SHIFT: Final = 0.1
-SHEAR: Final = 0.08
-CONTRAST: Final = 0.35
-BRIGHTNESS: Final = 0.3
-TINT: Final = 0.08
-"""The largest changes that `varied` makes, as fractions."""
-
-
-def shifted(pictures_NCHW: Pictures, rng: np.random.Generator) -> Pictures:
-    """Shift each picture by up to `MAX_SHIFT` pixels along both axes, repeating the edge pixels.
-
-    Shifts are safe for any picture. Flips are not: a mirrored 2 is not a digit.
-    """
-    count, _, height, width = pictures_NCHW.shape
-    margin = (MAX_SHIFT, MAX_SHIFT)
-    padded = np.pad(pictures_NCHW, ((0, 0), (0, 0), margin, margin), mode="edge")
-    offsets_N2 = rng.integers(0, 2 * MAX_SHIFT + 1, size=(count, 2))
-    pairs = zip(padded, offsets_N2, strict=True)
-    return np.stack([picture[:, y : y + height, x : x + width] for picture, (y, x) in pairs])
-
-
-def cropped(pictures_NCHW: Pictures, rng: np.random.Generator) -> Pictures:
-    """Return a random crop of each picture, scaled back to full size.
-
-    A solved classifier already fits its own pictures, even shifted ones, so they give almost no gradient. Crops do.
-    """
-    size = pictures_NCHW.shape[2:]
-    result_NCHW = np.empty_like(pictures_NCHW)
-    for picture_CHW, result_CHW in zip(pictures_NCHW, result_NCHW, strict=True):
-        fraction = rng.uniform(SMALLEST_CROP, 1)
-        height, width = (round(side * fraction) for side in size)
-        top, left = rng.integers(0, (size[0] - height + 1, size[1] - width + 1))
-        for plane_HW, result_HW in zip(picture_CHW, result_CHW, strict=True):
-            crop = Image.fromarray(plane_HW[top : top + height, left : left + width])
-            result_HW[:] = crop.resize(size[::-1], Image.Resampling.BILINEAR)
-    return result_NCHW
-
-
-def varied(pictures_NCHW: Pictures, rng: np.random.Generator) -> Pictures:
-    """Show each picture as another camera might on another day: moved, scaled and relit."""
-    return np.stack([_relit(_moved(picture_CHW, rng), rng) for picture_CHW in pictures_NCHW])
-
-
-def flipped(pictures_NCHW: Pictures, turns_N: Numbers, rng: np.random.Generator) -> Pictures:
-    """Apply each of a picture's turns with a probability of one half."""
-    if not turns_N.any():
-        return pictures_NCHW
-    drawn = (turns_N & rng.integers(Turn.ALL + 1, size=len(turns_N))).tolist()
-    return np.stack([turned(picture_CHW, Turn(each)) for picture_CHW, each in zip(pictures_NCHW, drawn, strict=True)])
-
-
-def resized(pictures_NCHW: Pictures, shape: Shape) -> Pictures:
-    """Reduce pictures to the input of a lower rung."""
-    if pictures_NCHW.shape[1:] == shape:
-        return pictures_NCHW
-    planes = map(Image.fromarray, pictures_NCHW.reshape(-1, *pictures_NCHW.shape[2:]))
-    size = shape[2], shape[1]
-    return np.stack([np.asarray(each.resize(size, Image.Resampling.BICUBIC)) for each in planes]).reshape(-1, *shape)
-
-
-def _moved(picture_CHW: Pictures, rng: np.random.Generator) -> Pictures:
-    size_2 = np.array(picture_CHW.shape[:0:-1])
-    margin = int(size_2.max()) // 4 + 1
-    matrix_22 = np.diag(rng.uniform(*ZOOM, 2)) + rng.uniform(-SHEAR, SHEAR, (2, 2))
-    offset_2 = margin + size_2 * (0.5 + rng.uniform(-SHIFT, SHIFT, 2)) - matrix_22 @ size_2 / 2
-    mapping = Image.Transform.AFFINE, np.column_stack([matrix_22, offset_2]).ravel().tolist()
-    planes = list(map(Image.fromarray, np.pad(picture_CHW, ((0, 0), (margin, margin), (margin, margin)), mode="edge")))
-    if len(planes) == 3:  # the same result, with each pixel's position computed once
-        moved = Image.merge("RGB", planes).transform(tuple(size_2), *mapping, Image.Resampling.BILINEAR)
-        return np.asarray(moved).transpose(2, 0, 1)
-    return np.stack([np.asarray(each.transform(tuple(size_2), *mapping, Image.Resampling.BILINEAR)) for each in planes])
-
-
-def _relit(picture_CHW: Pictures, rng: np.random.Generator) -> Pictures:
-    mean = float(picture_CHW.mean())
-    contrast = 1 + rng.uniform(-CONTRAST, CONTRAST)
-    gain_C = (1 + rng.uniform(-BRIGHTNESS, BRIGHTNESS)) * (1 + rng.uniform(-TINT, TINT, len(picture_CHW)))
-    tables = np.rint(np.outer(gain_C, (np.arange(256) - mean) * contrast + mean).clip(0, 255)).astype(np.uint8)
-    return np.stack([table.take(plane_HW) for table, plane_HW in zip(tables, picture_CHW, strict=True)])
-
 
 # --- The rungs that share one training, and with it the network's outputs ---
 
@@ -189,6 +99,11 @@ class Learner(Protocol):
 
     def step(self, pictures_NCHW: Pictures, labels_N: Labels) -> Score:
         """Train on one batch. If a term of the loss is not finite, stop and return that."""
+
+    def steps(self, batches: Iterable[Batch]) -> Iterator[Score]:
+        """Train on each batch in turn. A learner may begin later steps before it yields a score."""
+        for batch in batches:
+            yield self.step(batch.pictures(), batch.labels_N)
 
     def check_steps(self) -> None:
         """Raise TrainerError, which names the tensor, if a learned step is zero or not finite."""
@@ -273,8 +188,7 @@ class _Session:
         newest = deque[Score](maxlen=per_epoch)
         for epoch in range(1, math.ceil(steps / per_epoch) + 1):
             score = Score()
-            for pictures_NCHW, labels_N in islice(self._shuffled_batches(), steps - done):
-                found = self.learner.step(pictures_NCHW, labels_N)
+            for found in self.learner.steps(islice(self._shuffled_batches(), steps - done)):
                 done += 1
                 self._require_finite(found.loss, f"epoch {epoch}, step {done} of {steps}")
                 score += found
@@ -308,28 +222,32 @@ class _Session:
     def _sample(self, count: int) -> Numbers:
         return self._rng.permutation(self.training_N)[:count]
 
-    def _shuffled_batches(self) -> Iterator[tuple[Pictures, Labels]]:
+    def _shuffled_batches(self) -> Iterator[Batch]:
         order = self._rng.permutation(self.training_N)
         for part_N in np.array_split(order, math.ceil(len(order) / self._task.batch)):
-            pictures_NCHW, labels_N = self._batch(part_N)
-            yield self._augmented(pictures_NCHW, part_N) if self._task.augment else pictures_NCHW, labels_N
-
-    def _augmented(self, pictures_NCHW: Pictures, numbers_N: Numbers) -> Pictures:
-        """If only the last stage trains, a picture keeps its crop for the whole task, so that other layers run once."""
-        if self._method.tune:
-            turns_N = flips.of_pictures(self._task.turns, self._dataset.labels_N[numbers_N], pictures_NCHW.shape)
-            return flipped(varied(pictures_NCHW, self._rng), turns_N, self._rng)
-        if not self._method.last:
-            return (cropped if self._method.body else shifted)(pictures_NCHW, self._rng)
-        rngs = (np.random.default_rng([self._task.seed, 2, number]) for number in numbers_N)
-        return np.concatenate([cropped(picture[None], rng) for picture, rng in zip(pictures_NCHW, rngs, strict=True)])
+            yield draw_batch(self._task, self._dataset, part_N, self._rng)
 
     def _batches(self, numbers_N: Numbers) -> Iterator[tuple[Pictures, Labels]]:
         for start in range(0, len(numbers_N), MEASURE_BATCH):
-            yield self._batch(numbers_N[start : start + MEASURE_BATCH])
+            part_N = numbers_N[start : start + MEASURE_BATCH]
+            yield self._dataset.pictures_NCHW[part_N], self._dataset.labels_N[part_N]
 
-    def _batch(self, numbers_N: Numbers) -> tuple[Pictures, Labels]:
-        return self._dataset.pictures_NCHW[numbers_N], self._dataset.labels_N[numbers_N]
+
+def draw_batch(task: TrainingTask, dataset: Dataset, numbers_N: Numbers, rng: np.random.Generator) -> Batch:
+    """Choose how a step shows these pictures."""
+    method = Method.parse(task.method)
+    shape = dataset.pictures_NCHW.shape[1:]
+    if not task.augment:
+        views = [View() for _ in numbers_N]
+    elif method.tune:
+        views = variations(shape, flips.of_pictures(task.turns, dataset.labels_N[numbers_N], shape), rng)
+    elif method.last:  # a picture keeps its crop for the whole task, so that the frozen layers run once
+        views = [Crop.draw(shape, np.random.default_rng([task.seed, 2, number])) for number in numbers_N]
+    elif method.body:
+        views = [Crop.draw(shape, rng) for _ in numbers_N]
+    else:
+        views = [Shift.draw(rng) for _ in numbers_N]
+    return Batch(dataset, numbers_N, views)
 
 
 def longest_gradient(method: Method) -> float:

@@ -17,6 +17,7 @@ import numpy as np
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.datasets import Dataset, Pictures
 from bitfleet.datasets.dataset import Labels
+from bitfleet.edge.training.augmentation import resized
 from bitfleet.edge.training.engine import methods
 from bitfleet.edge.training.engine.model import Model, Profile
 from bitfleet.edge.training.engine.network import ExportedPass, Pass, Watch
@@ -24,7 +25,7 @@ from bitfleet.edge.training.engine.optimizer import Adam, Optimizer
 from bitfleet.edge.training.engine.workspace import Float64, Outputs, Workspace
 from bitfleet.edge.training.hyperparameters import TAUGHT
 from bitfleet.edge.training.remembered_pictures import FREE_FACTOR
-from bitfleet.edge.training.session import Score, longest_gradient, outputs_of, resized, rungs_of, train_with
+from bitfleet.edge.training.session import Learner, Score, longest_gradient, outputs_of, rungs_of, train_with
 from bitfleet.edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask, Work, answer_with, serve
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.training_memory import AGENT_BYTES, layout, peak_bytes, plan
@@ -93,7 +94,7 @@ def _rows(outputs: Outputs, number: int) -> list[memoryview]:
     return [values.array[number].data for values in outputs.values()]
 
 
-class EngineLearner:
+class EngineLearner(Learner):
     """The engine as a `Learner`. It trains with `fp32`, `oqfl`, `qat` or `mqat`, and any of their options.
 
     NumPy's warnings are turned off, because a model that diverges is reported by its loss and its steps.

@@ -20,18 +20,12 @@ from torch.nn import functional
 
 from bitfleet.datasets import Dataset, Pictures
 from bitfleet.datasets.dataset import Labels
+from bitfleet.edge.training.augmentation import resized
 from bitfleet.edge.training.grids import best_step, best_step_and_zero
 from bitfleet.edge.training.reference.methods import Term, method_for
 from bitfleet.edge.training.reference.network import Model, Network
 from bitfleet.edge.training.reference.optimizer import Adam, Optimizer, optimizer_for
-from bitfleet.edge.training.session import (
-    Score,
-    longest_gradient,
-    outputs_of,
-    resized,
-    rungs_of,
-    train_with,
-)
+from bitfleet.edge.training.session import Learner, Score, longest_gradient, outputs_of, rungs_of, train_with
 from bitfleet.edge.training.task import Progress, TrainingResult, TrainingTask, Work, answer_with, serve
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import Kind, Layer, Role, Tensors
@@ -54,7 +48,7 @@ def train(
     return train_with(partial(TorchLearner, task, base, device), task, base, dataset, progress)
 
 
-class TorchLearner:
+class TorchLearner(Learner):
     """The `edge.training.session.Learner` in PyTorch."""
 
     def __init__(self, task: TrainingTask, base: Mapping[str, Float32], device: str = "cpu") -> None:

@@ -15,7 +15,7 @@ from torch.nn import functional
 
 from bitfleet.datasets import load
 from bitfleet.datasets.dataset import Numbers
-from bitfleet.edge.training.session import flipped, varied
+from bitfleet.edge.training.augmentation import Batch, variations
 from bitfleet.protocol.classifier import flips
 from bitfleet.protocol.model.architecture import InputShape, Tensors
 from bitfleet.protocol.networks import DEFAULT_NETWORK
@@ -106,9 +106,10 @@ class Trainer:
         optimizer.zero_grad()
 
     def _augmented(self, numbers_B: Numbers) -> Tensor:
-        pictures_BCHW = varied(self.dataset.pictures_NCHW[numbers_B], self._rng)
-        flips_B = flips.of_pictures(self._plan.flips, self.dataset.labels_N[numbers_B], pictures_BCHW.shape)
-        return torch.tensor(flipped(pictures_BCHW, flips_B, self._rng)).contiguous(memory_format=torch.channels_last)
+        shape = self.dataset.pictures_NCHW.shape[1:]
+        flips_B = flips.of_pictures(self._plan.flips, self.dataset.labels_N[numbers_B], shape)
+        batch = Batch(self.dataset, numbers_B, variations(shape, flips_B, self._rng))
+        return torch.tensor(batch.pictures()).contiguous(memory_format=torch.channels_last)
 
     def _shuffled(self) -> Iterator[int]:
         while True:

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from bitfleet.datasets import Dataset
+from bitfleet.edge.training.augmentation import MAX_SHIFT, SMALLEST_CROP, Crop, Shift
 from bitfleet.edge.training.reference.network import Model
 from bitfleet.edge.training.reference.optimizer import optimizer_for
 from bitfleet.edge.training.reference.trainer import train
-from bitfleet.edge.training.session import MAX_SHIFT, SMALLEST_CROP, cropped, shifted
 from bitfleet.edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask
 from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Role, Tensors
 from bitfleet.protocol.model.initial import initial_tensors
@@ -174,7 +174,8 @@ def test_binary_latents_steps_and_normalisation_do_not_decay(network: Architectu
 def test_a_shift_moves_a_picture_by_at_most_its_bound(digits: Dataset) -> None:
     pictures = np.zeros((200, 1, 16, 16), dtype=np.uint8)
     pictures[:, :, 8, 8] = 255
-    moved = np.argwhere(shifted(pictures, np.random.default_rng(0)))
+    rng = np.random.default_rng(0)
+    moved = np.argwhere([Shift.draw(rng).of(picture) for picture in pictures])
     assert len(moved) == 200
     assert set(np.unique(moved[:, 2:] - 8)) == set(range(-MAX_SHIFT, MAX_SHIFT + 1))
 
@@ -182,7 +183,8 @@ def test_a_shift_moves_a_picture_by_at_most_its_bound(digits: Dataset) -> None:
 @pytest.mark.scenario
 def test_crops_vary_in_size_and_position() -> None:
     ramps = np.tile(np.arange(100, dtype=np.uint8), (300, 3, 40, 1))
-    crops = cropped(ramps, np.random.default_rng(0))
+    rng = np.random.default_rng(0)
+    crops = np.stack([Crop.draw(ramp.shape, rng).of(ramp) for ramp in ramps])
     assert (crops.shape, crops.dtype) == (ramps.shape, ramps.dtype)
     left, right = crops[:, 0, 0, 0], crops[:, 0, 0, -1]
     assert set(right - left + 1) == set(range(round(100 * SMALLEST_CROP), 101))

@@ -27,7 +27,7 @@ from bitfleet.aggregator.storage.tables import Device, DeviceSums
 from bitfleet.edge.inference.classifier import feature_tasks, flipped_copies
 from bitfleet.edge.inference.classifier.feature_cache import cache_in
 from bitfleet.edge.inference.classifier.feature_model import FeatureModel
-from bitfleet.edge.training.session import flipped
+from bitfleet.edge.training.augmentation import Variation, variations
 from bitfleet.learning import birth_of
 from bitfleet.protocol.classifier import feature_sums, flips
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
@@ -354,9 +354,10 @@ def test_training_begins_after_the_turns_and_uses_them(start) -> None:
     fleet.label("a", views(0, 16) | {"other": photographs("flower")[16:]})  # so that there are mistakes
     offer = next(each["a"] for each in iter(fleet.round, {}) if is_tuning(each["a"]))
     assert (offer.turns, fleet.turned) == (bytes([Turn.HORIZONTAL] * 4), {"a": 58})
-    pictures_NCHW = np.tile(np.arange(4, dtype=np.uint8).reshape(1, 1, 2, 2), (80, 1, 1, 1))
+    picture_CHW = np.arange(4, dtype=np.uint8).reshape(1, 2, 2)
     for allowed, orientations in {Turn.NONE: 1, Turn.HORIZONTAL: 2, Turn.ALL: 8}.items():
-        shown_NCHW = flipped(pictures_NCHW, np.full(80, allowed), np.random.default_rng(0))
+        drawn = variations(picture_CHW.shape, np.full(80, allowed), np.random.default_rng(0))
+        shown_NCHW = [Variation(turn=view.turn).of(picture_CHW) for view in drawn]
         assert len(np.unique(shown_NCHW, axis=0)) == orientations
 
 
