@@ -21,7 +21,7 @@ FOLDER: Final = ROOT / "scripts" / "lib" / "locks"
 ENVIRONMENT: Final = FOLDER / "environment.txt"
 CONVERTERS: Final = FOLDER / "converters.txt"
 HEADER: Final = "# Written by `scripts/package lock`.\n"
-TORCH_AND_CUDA: Final = re.compile(r"torch|triton|(nvidia|cuda)-.*")
+TORCH_AND_CUDA: Final = re.compile(r"torch|triton|cuda-.*|nvidia-(?!ml-py).*")
 Versions = Mapping[str, str]
 """Versions by the normalized name of a library."""
 
