@@ -65,8 +65,9 @@ COLOURS: Final = {Verdict.PASS: "green", Verdict.WARN: "yellow", Verdict.FAIL: "
 def meters(config: ConfigFile = None, meter: Meter = None, as_json: AsJson = False) -> None:
     """List this device's energy meters with their accuracy and current reading.
 
-    The class says what a meter covers: 'rail' is the board's power rail, 'package' only the processor, and 'wall' the
-    mains socket, including power supply losses. 'model' is an estimate without a sensor.
+    The class says what a meter covers: 'rail' is the board's power rail, 'package' only the processor, 'gpu' the
+    processor and the GPU, and 'wall' the mains socket, including power supply losses. 'model' is an estimate without a
+    sensor.
 
     Examples:
         bitfleet agent meters

@@ -55,7 +55,7 @@ Meter = Annotated[
     str | None,
     typer.Option(
         "--meter",
-        help="auto, none, jetson, raspberry, rapl, ina219:bus=1,address=0x40,shunt=0.1 (or ina226, ina260),"
+        help="auto, none, jetson, raspberry, rapl, nvml, ina219:bus=1,address=0x40,shunt=0.1 (or ina226, ina260),"
         " hwmon:NAME, shelly:mqtt://HOST/ID, tasmota:mqtt://HOST/TOPIC, replay:FILE.",
     ),
 ]

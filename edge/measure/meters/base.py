@@ -27,6 +27,8 @@ class Accuracy(StrEnum):
     """The supply of the whole board, or the rails that make it up."""
     PACKAGE = "package"
     """Only the processor, from its built-in counter."""
+    GPU = "gpu"
+    """The GPU of a PC, from its driver. The processor is included only if the meter `covers_gpu`."""
     WALL = "wall"
     """The mains socket, including power supply losses."""
     MODEL = "model"
@@ -56,6 +58,7 @@ class Description:
     `error_percent` is the error of one reading, from the data sheet or the source cited in the meter's module.
     `includes` says in words what the meter covers. One that does not declare its `coverage` counts as a part.
     `averaging_s` is the interval over which its chip averages, if the driver tells.
+    `covers_gpu` says that it sees both the GPU and the processor, so that their energy can be compared.
     """
 
     name: str
@@ -65,6 +68,7 @@ class Description:
     includes: str
     coverage: Coverage = field(default=Coverage.PART, metadata=ADDED_LATER)
     averaging_s: float = field(default=0.0, metadata=ADDED_LATER)
+    covers_gpu: bool = field(default=False, metadata=ADDED_LATER)
 
     @property
     def source(self) -> EnergySource:

@@ -3,19 +3,21 @@
     auto                                  the first that belongs to this board: jetson, raspberry, rapl
     none                                  energy is modelled
     jetson | raspberry | rapl             that one
+    nvml                                  rapl and the NVIDIA GPU of a PC, added up
     ina219:bus=1,address=0x40,shunt=0.1   a chip on I2C; also ina226, ina260 (which has its shunt inside)
     hwmon:ina226                          the same chip behind a driver of the kernel
     shelly:mqtt://host/ID                 a plug; also tasmota:mqtt://user:password@host:1883/TOPIC
     replay:FILE                           a trace that scripts/record_meter wrote
 
-`auto` never chooses a plug or a chip, since only the owner knows what they are wired to.
+`auto` never chooses a plug or a chip, since only the owner knows what they are wired to. Nor does it choose `nvml`,
+since other programs may use the GPU.
 
 With the Debian package, the agent has no hardware access, so meters wired to the board are read through the sampler.
 """
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -28,6 +30,7 @@ from bitfleet.edge.system.board import DEVICE_TREE
 
 AUTO: Final = "auto"
 NONE: Final = "none"
+NVML: Final = "nvml"
 CHIPS: Final = ("ina219", "ina226", "ina260", "hwmon")
 """Meters that the user has wired to the board."""
 _BOARDS: Final = ("jetson", "raspberry", "rapl")
@@ -86,6 +89,8 @@ def parse_meter(spec: str, host: Host = HERE) -> list[Find]:
             return [ModelledMeter]
         if kind == "raspberry":
             return [host.reach(kind, _raspberry)]
+        if kind == NVML:
+            return [partial(_processor_and_gpu, host)]
         if kind in _BOARDS:
             return [boards(host)[kind]]
     if kind not in _WITH_ARGUMENT:
@@ -98,15 +103,31 @@ def parse_meter(spec: str, host: Host = HERE) -> list[Find]:
     return [host.reach(spec, find) if kind in CHIPS else find]
 
 
-@contextmanager
-def open_meter(spec: str, host: Host = HERE) -> Iterator[Opened]:
+def open_meter(spec: str, host: Host = HERE) -> AbstractContextManager[Opened]:
     """Open the configured meter. If that fails, fall back to the modelled meter and add a note.
 
     Raises ValueError for an invalid setting.
     """
+    return _open_first(spec, parse_meter(spec, host))
+
+
+def open_gpu_meter(spec: str, usual: Meter, host: Host = HERE) -> AbstractContextManager[Opened]:
+    """Open the meter for timing work on the GPU, given the one that `spec` has opened.
+
+    A PC's GPU is added to the processor's meter. If that is missing, the result sees only the GPU.
+    """
+    if usual.description.covers_gpu or spec not in {AUTO, "rapl", NVML}:
+        return nullcontext(Opened(usual))
+    if usual.description.accuracy is Accuracy.MODEL:
+        return _open_first(NVML, [_gpu_alone])
+    return open_meter(NVML, host)
+
+
+@contextmanager
+def _open_first(spec: str, finds: list[Find]) -> Iterator[Opened]:
     notes: list[str] = []
     with ExitStack() as stack:
-        for find in parse_meter(spec, host):
+        for find in finds:
             try:
                 meter = stack.enter_context(find())
             except Absent as error:
@@ -135,6 +156,25 @@ def _own_meter(name: str, host: Host) -> Meter:
     from bitfleet.edge.measure.meters.rapl import find as find_rapl
 
     return find_rapl(host.sysfs)
+
+
+def _gpu_alone() -> Meter:
+    try:
+        from bitfleet.edge.measure.meters.nvml import find
+    except ImportError as error:
+        raise Absent(f"meter {NVML}: needs nvidia-ml-py, which comes with the extra 'edge-train'") from error
+    return find()
+
+
+def _processor_and_gpu(host: Host) -> Meter:
+    """The GPU alone is no setting, because work on the processor would look free."""
+    gpu = _gpu_alone()
+    from bitfleet.edge.measure.meters.nvml import ProcessorAndGpu
+
+    try:
+        return ProcessorAndGpu(boards(host)["rapl"](), gpu)
+    except Absent as error:
+        raise Absent(f"meter {NVML}: sees only the GPU, so it also needs {error}") from error
 
 
 def _raspberry() -> Meter:
@@ -166,7 +206,7 @@ def _with_argument(kind: str, argument: str, host: Host) -> Meter:
 def _expected(kind: str) -> str:
     from difflib import get_close_matches
 
-    plain = (AUTO, NONE, *_BOARDS)
+    plain = (AUTO, NONE, *_BOARDS, NVML)
     near = get_close_matches(kind, [*plain, *_WITH_ARGUMENT], n=1)
     if near and near[0] != kind:
         return f"did you mean {near[0]}?"

@@ -103,7 +103,16 @@ class HwmonSensor:
         includes = f"what flows through the shunt of the {chip}"
         coverage = Coverage.PART if ":" in chip else Coverage.BOARD  # the other channels may feed other rails
         interval_s = averaging_s(sysfs, chip.partition(":")[0].partition("@")[0])
-        self.description = Description(f"hwmon {chip}", Accuracy.RAIL, 1.5, RATE_HZ, includes, coverage, interval_s)
+        self.description = Description(
+            f"hwmon {chip}",
+            Accuracy.RAIL,
+            1.5,
+            RATE_HZ,
+            includes,
+            coverage,
+            interval_s,
+            covers_gpu=coverage is Coverage.BOARD,
+        )
         self._rail: Rail | None = None
 
     def open(self) -> None:

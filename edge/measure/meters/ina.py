@@ -211,7 +211,9 @@ class InaSensor:
         self._bus: Bus | None = None
         where = f"bus {bus}, address {address:#04x}"
         includes = f"what flows through the shunt of the {chip.name} on {where}"
-        self.description = Description(chip.name, Accuracy.RAIL, chip.error_percent, RATE_HZ, includes, Coverage.BOARD)
+        self.description = Description(
+            chip.name, Accuracy.RAIL, chip.error_percent, RATE_HZ, includes, Coverage.BOARD, covers_gpu=True
+        )
         self.max_mw = chip.max_a * chip.max_v * 1000.0
         self._name = f"meter {chip.name} on {where}"
 

@@ -58,7 +58,9 @@ class JetsonSensor:
         self._rails = self._find()
         includes = BOARDS[tuple(rail.label for rail in self._rails)]
         interval_s = averaging_s(sysfs, "ina3221")
-        self.description = Description(NAME, Accuracy.RAIL, ERROR_PERCENT, RATE_HZ, includes, Coverage.PART, interval_s)
+        self.description = Description(
+            NAME, Accuracy.RAIL, ERROR_PERCENT, RATE_HZ, includes, Coverage.PART, interval_s, covers_gpu=True
+        )
 
     def open(self) -> None:
         """Find the rails again, since their numbers change when a driver is loaded again. Raises MeterError."""

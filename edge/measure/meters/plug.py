@@ -101,7 +101,9 @@ class PlugSensor:
         self._me = f"bitfleet-meter-{secrets.token_hex(4)}"
         self._dialect = DIALECTS[kind](topic, self._me)
         includes = f"the wall at plug {topic}, including supply losses and everything plugged in{RESOLUTION[kind]}"
-        self.description = Description(kind, Accuracy.WALL, ERROR_PERCENT, RATE_HZ, includes, Coverage.BOARD)
+        self.description = Description(
+            kind, Accuracy.WALL, ERROR_PERCENT, RATE_HZ, includes, Coverage.BOARD, covers_gpu=True
+        )
         self._name = f"meter {kind}, plug {topic} at {self._address}"
         self._client: Client | None = None
         self._changed = threading.Condition()

@@ -124,6 +124,7 @@ class ReplayMeter(Passive):
             name=f"{NAME} of {what.name}",
             accuracy=Accuracy.MODEL,
             includes=f"recorded on {trace.header.board} ({trace.header.recorded}): {what.includes}",
+            covers_gpu=False,
         )
         self._samples = trace.samples
         self._monotonic = monotonic

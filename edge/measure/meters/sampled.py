@@ -18,8 +18,8 @@ MAX_GAP_PERIODS: Final = 5.0
 """Shorter gaps are interpolated linearly. Longer gaps are holes."""
 COUNTER_STEP_S: Final = 0.002
 """Counters update about once a millisecond, so two readings may include one more update than their times suggest."""
-STILL_S: Final = 0.1
-"""A running CPU uses energy, so a counter that stalls for this long is broken, as in virtual machines."""
+STILL_STEPS: Final = 50
+"""A running chip uses energy, so a counter that misses this many updates is broken, as in virtual machines."""
 _UJ_PER_MJ: Final = 1000.0
 Said_co = TypeVar("Said_co", covariant=True)
 Said = TypeVar("Said")
@@ -88,15 +88,17 @@ class Differences:
     """Energy from counters that wrap: E = Σ (n₂ − n₁), plus the counter's range, in `ranges_uj`, after a wrap.
 
     A decrease counts as a wrap if the implied power is at most `max_mw`. Otherwise the counter was reset, which is a
-    hole. A gap long enough for a counter to wrap more than once is also a hole.
+    hole. A gap long enough for a counter to wrap more than once is also a hole. The counters are updated at least
+    every `step_s`.
     """
 
-    def __init__(self, name: str, max_mw: float, ranges_uj: tuple[int, ...]) -> None:
+    def __init__(self, name: str, max_mw: float, ranges_uj: tuple[int, ...], step_s: float = COUNTER_STEP_S) -> None:
         self.total_mj = 0.0
         self.holes = 0
         self._name = name
         self._max_mw = max_mw
         self._ranges_uj = ranges_uj
+        self._step_s = step_s
         self._last: tuple[float, tuple[int, ...]] | None = None
         self._moved: tuple[float, tuple[int, ...]] | None = None
 
@@ -123,7 +125,7 @@ class Differences:
                 raise MeterError(f"meter {self._name}: counter at {count_uj} µJ, expected 0 to {range_uj}")
         if self._moved is None or self._moved[1] != counts_uj:
             self._moved = at_s, counts_uj
-        elif (still_s := at_s - self._moved[0]) > STILL_S:
+        elif (still_s := at_s - self._moved[0]) > STILL_STEPS * self._step_s:
             self.interrupt()
             raise MeterError(
                 f"meter {self._name}: still at {sum(counts_uj)} µJ after {still_s:.3g} s, expected a counter that moves"
@@ -133,7 +135,7 @@ class Differences:
         self, before_s: float, before_uj: tuple[int, ...], at_s: float, counts_uj: tuple[int, ...]
     ) -> float | None:
         """Millijoules between two readings, None if they are not known."""
-        most_mj = self._max_mw * (at_s - before_s + COUNTER_STEP_S)
+        most_mj = self._max_mw * (at_s - before_s + self._step_s)
         spent_mj = 0.0
         for before, now, range_uj in zip(before_uj, counts_uj, self._ranges_uj, strict=True):
             one_mj = (now - before + (range_uj if now < before else 0)) / _UJ_PER_MJ

@@ -29,8 +29,9 @@ def _description_in(answer: dict[str, Any]) -> Description:
         error_percent=float(answer["error_percent"]),
         rate_hz=float(answer["rate_hz"]),
         includes=str(answer["includes"]),
-        coverage=Coverage(answer.get("coverage", Coverage.PART)),  # an older sampler says neither of these
+        coverage=Coverage(answer.get("coverage", Coverage.PART)),  # an older sampler says none of these
         averaging_s=float(answer.get("averaging_s", 0.0)),
+        covers_gpu=bool(answer.get("covers_gpu")),
     )
 
 

@@ -102,7 +102,7 @@ def test_a_setting_makes_a_new_meter_each_time(spec: str):
 @pytest.mark.parametrize(
     ("spec", "hint"),
     [
-        ("", "expected auto, none, jetson, raspberry, rapl or ina219:…"),
+        ("", "expected auto, none, jetson, raspberry, rapl, nvml or ina219:…"),
         ("jetsen", "did you mean jetson"),
         ("auto:1", "expected auto, none"),
         ("ina219:shunt=-1", "above 0"),
@@ -161,3 +161,19 @@ def test_a_probe_identifies_a_trace_as_one(host: Host):
     assert look.watts is None
     assert look.description is not None
     assert look.description.source is EnergySource.MODELLED
+
+
+@pytest.mark.parametrize(
+    ("spec", "covers_gpu"),
+    [
+        ("ina226:bus=1,shunt=0.01", True),
+        ("shelly:mqtt://127.0.0.1:1/plug", True),
+        ("hwmon:ina226", True),
+        ("hwmon:ina3221:2", False),
+        (f"replay:{TRACE}", False),
+    ],
+    ids=["chip", "plug", "driver", "channel", "trace"],
+)
+def test_a_meter_of_the_whole_board_covers_the_gpu(host: Host, spec: str, *, covers_gpu: bool):
+    (find,) = parse_meter(spec, host)
+    assert find().description.covers_gpu is covers_gpu

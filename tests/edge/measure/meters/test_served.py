@@ -70,6 +70,7 @@ def test_if_there_is_a_sampler_only_it_is_used(path: Path, board: Host):
         with open_meter(spec, sandboxed) as opened:
             assert opened.meter.description.name == "jetson"
             assert opened.meter.description.accuracy is Accuracy.RAIL
+            assert opened.meter.description.covers_gpu
             assert opened.notes == ()
     trees.write(board.sysfs / "class/hwmon/hwmon9", name="ina226", power1_input=5_000_000, curr1_input=1000)
     with open_meter("hwmon:ina226", sandboxed) as opened:
