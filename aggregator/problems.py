@@ -85,6 +85,7 @@ class Kind(StrEnum):
     PLUGIN = "missing-plugin"
     OLD_AGENT = "old-agent"
     NO_KERNELS = "no-kernels"
+    TRAINER_FAILED = "trainer-failed"
 
 
 @dataclass(frozen=True, slots=True)

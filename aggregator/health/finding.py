@@ -345,6 +345,7 @@ _FAULTS: Final = {
     "meter": Kind.METER,
     "sleep": Kind.SLEEP,
     "kernels": Kind.NO_KERNELS,
+    "trainer": Kind.TRAINER_FAILED,
     "battery": Kind.THROTTLED,
 }
 """Keyed by `Fault.part`."""

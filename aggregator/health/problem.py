@@ -211,6 +211,11 @@ WORDINGS: Final[Mapping[Kind, Wording]] = {
         remedy="Install a released wheel, or install bitfleet again with a C compiler (apt install gcc python3-dev).",
         severity=Severity.INFO,
     ),
+    Kind.TRAINER_FAILED: Wording(
+        "cannot train with PyTorch",
+        "cannot train with PyTorch",
+        remedy='Nothing is lost, and the agent tries again later. To stop that, set trainer = "engine" on the device.',
+    ),
 }
 
 FLEET_LIMIT: Final = "fleet"

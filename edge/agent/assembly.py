@@ -20,6 +20,8 @@ from bitfleet.edge.agent.gates import CrashLoop, Gate, QuietHoursGate, Rescue, T
 from bitfleet.edge.agent.mask_sums import OpenedRounds
 from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.agent.power import Power
+from bitfleet.edge.agent.preference import Preference, tries_pytorch
+from bitfleet.edge.agent.preferring_trainer import PreferringTrainer
 from bitfleet.edge.agent.pricing import Pricing
 from bitfleet.edge.agent.slots import Launch, Slots
 from bitfleet.edge.agent.telemetry import RecentLog, current_cost
@@ -33,14 +35,13 @@ from bitfleet.edge.inference.kernel_choice import timed_session
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.measure.meters.choose import open_meter
 from bitfleet.edge.measure.meters.views import AboveIdle, PausableMeter
-from bitfleet.edge.settings.config import ENGINE, Config
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import BACKGROUND_FOLDER, HELPER_FOLDER, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
 from bitfleet.edge.storage.journal import Journal, Lifecycle
 from bitfleet.edge.storage.outbox import Outbox, Residuals
 from bitfleet.edge.system.account import Account
 from bitfleet.edge.system.board import read_temperature_c
 from bitfleet.edge.system.waiting import Waiting
-from bitfleet.edge.training.preference import Preference, PreferringTrainer
 from bitfleet.edge.training.process import Trainer
 from bitfleet.protocol.plugins import Kind
 from bitfleet.protocol.wire.installations import Cause
@@ -122,10 +123,12 @@ def assembled(
 
         power = Power(config, faults, once=once)
         budgeting = Budgeting(config, journal, account, power)
-        preference = Preference(config, lambda: budgeting.energy.has_budget)
+        covers_gpu = opened.meter.description.covers_gpu
+        preference = Preference(config.trainer, folder, lambda: budgeting.energy.has_budget, covers_gpu=covers_gpu)
+        preferring = partial(PreferringTrainer, preference, opened.meter, lambda: journal.record.samples)
 
         def new_trainer() -> Trainer:
-            kind = Trainer if config.trainer == ENGINE else partial(PreferringTrainer, preference)
+            kind = preferring if tries_pytorch(config.trainer) else Trainer
             trainer = kind(config.trainer_limits, partial(_warn, device), backends.task_threads, account.timesheet)
             return stack.enter_context(trainer)
 

@@ -287,9 +287,10 @@ class BackgroundTraining:
             case Progress(fraction=fraction):
                 self._context.reporter.training_progress = fraction
                 self._progress_log.update(f"device {self._device}: training", fraction)
-            case Trained(energy=energy):
+            case Trained(energy=energy, trainer_problem=problem):
                 self._lane.move(Lifecycle.ENCODING)
                 self._context.report_meter(self._health, self._meter, energy)
+                self._context.report_trainer(self._health, problem)
 
     def _finish(self, offer: Offer, future: Future[Entry]) -> None:
         self._running = None

@@ -34,7 +34,7 @@ from bitfleet.protocol.plugins import codec_stages
 from bitfleet.protocol.privacy import masked_payloads, votes
 from bitfleet.protocol.privacy.sealing import introduce
 from bitfleet.protocol.wire.installations import Installed
-from bitfleet.protocol.wire.messages import MAX_ANSWERS, REASON, Birth, Fault
+from bitfleet.protocol.wire.messages import MAX_ANSWERS, MAX_FAULTS, REASON, Birth, Fault
 from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, pack, unpack
 from bitfleet.protocol.wire.tasks import (
     BACKGROUND,
@@ -92,7 +92,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int, reported: int) 
         source=bytes.fromhex(record.source),
         levels=record.levels or "",
         test_source=record.test_source,
-        faults=tuple(Fault(part, reason[: REASON.limit]) for part, reason in faults.items() if reason),
+        faults=tuple(Fault(part, reason[: REASON.limit]) for part, reason in faults.items() if reason)[:MAX_FAULTS],
         camera=parts.pictures.camera_page,
         most_per_day=status.read_pace(config.state_dir),
         sync_s=parts.health.power.sync_s,

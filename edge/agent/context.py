@@ -187,6 +187,12 @@ class AgentContext:
             health.faults["meter"] = energy.note
             self.announce()
 
+    def report_trainer(self, health: Health, problem: str) -> None:
+        """Report that a GPU has failed, or trains again."""
+        if problem != health.faults.get("trainer", ""):
+            health.faults["trainer"] = problem
+            self.announce()
+
     def decline(self, round_: int, decline: Decline) -> None:
         """Tell the aggregator why a task was not done."""
         try:

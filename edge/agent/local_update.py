@@ -48,10 +48,11 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Trained:
-    """The result of training, and its energy."""
+    """The result of training, its energy, and any failure of a preferred trainer."""
 
     result: TrainingResult
     energy: Energy
+    trainer_problem: str = ""
 
 
 def make_update(
@@ -176,7 +177,7 @@ def compute(
         result = TrainingResult({"payload": np.frombuffer(piped[0], np.uint8)}, result.report)
     energy = span.end(work_mj(result.report.cpu_s))
     work.energy_ledger.note(energy)
-    return Trained(result, energy)
+    return Trained(result, energy, work.trainer.problem)
 
 
 def _store(work: Work, offer: Offer, trained: Trained, encoded: Encoded) -> Entry:

@@ -205,6 +205,7 @@ class TrainingTasks:
             self._journal.change(**seen)
             self._context.announce()
         self._context.report_meter(self._health, self._work.meter, trained.energy)
+        self._context.report_trainer(self._health, trained.trainer_problem)
 
     def _timeout_s(self) -> float:
         """Derive the trainer's time limit from the deadline, which restarts when the offer is repeated."""

@@ -27,6 +27,7 @@ from bitfleet.edge.agent.agent_update import agent_info
 from bitfleet.edge.agent.backends import fault_of
 from bitfleet.edge.agent.classes import awaited, open_question
 from bitfleet.edge.agent.pictures import awaits_labels
+from bitfleet.edge.agent.preference import Outcome, last_choice, tries_pytorch
 from bitfleet.edge.agent.slots import Launch, Slots
 from bitfleet.edge.camera import status
 from bitfleet.edge.commands.findings import Finding, failure, passed, warning
@@ -48,7 +49,7 @@ from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.measure.meters.base import MeterError
 from bitfleet.edge.measure.meters.choose import open_meter, watts_now
 from bitfleet.edge.settings.checks import ConfigError
-from bitfleet.edge.settings.config import AUTO, ENGINE, TORCH_DEVICES, Config
+from bitfleet.edge.settings.config import AUTO, TORCH_DEVICES, Config
 from bitfleet.edge.settings.finding import installed_state
 from bitfleet.edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.journal import read_record
@@ -58,11 +59,11 @@ from bitfleet.edge.system.binaries import onnxruntime_builds, onnxruntime_versio
 from bitfleet.edge.system.board import has_nvidia_gpu, read_optional
 from bitfleet.edge.system.budget import budget_in_force
 from bitfleet.edge.system.first_boot import BOOT_FOLDERS, BootFile, find_boot_file
+from bitfleet.edge.system.gpu import has_gpu_pytorch
 from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
 from bitfleet.edge.system.power import supply
 from bitfleet.edge.system.power.supply import off_watts, own_shortfall
 from bitfleet.edge.system.waiting import waiting_file
-from bitfleet.edge.training.preference import Outcome, last_choice
 from bitfleet.edge.training.process import can_train, has_engine
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.class_names import listed, match
@@ -290,7 +291,7 @@ def check_roster(config: Config) -> Finding:
 
 def check_trainer(config: Config) -> Finding:
     """What trains here, and does it use the processor's vector instructions?"""
-    if config.trainer != ENGINE:
+    if tries_pytorch(config.trainer):
         return _check_chosen_trainer(config)
     if has_engine():
         from bitfleet.edge.training.engine.probe import probe  # noqa: PLC0415 (not built everywhere)
@@ -314,21 +315,25 @@ def check_trainer(config: Config) -> Finding:
 
 
 def _check_chosen_trainer(config: Config) -> Finding:
-    """Does PyTorch train, as the settings ask? Only the agent tries it, because that may crash."""
-    found = installed_version("torch")
-    wanted = processor().torch
-    unused = f'trainer = "{config.trainer}" is not used'
-    advice = how_to_add_pytorch(f"torch{wanted}", for_cuda=config.trainer == "cuda")
-    if find_spec("torch") is None:
-        return warning(f"{unused}: PyTorch is not installed", advice)
+    """Does PyTorch train, and if not, why? Only the agent tries it, because that may crash."""
+    for_cuda = TORCH_DEVICES[config.trainer] == "cuda"
+    tried = "the GPU" if for_cuda else "PyTorch"
+    advice = how_to_add_pytorch(f"torch{processor().torch}", for_cuda=for_cuda)
+    if find_spec("torch") is None and not (for_cuda and has_gpu_pytorch()):
+        return warning(f'trainer = "{config.trainer}" is not used: PyTorch is not installed', advice)
     last = last_choice(config)
     if last is None:
-        return passed(f"torch {found}: the agent tries it at its next training, unless it has a budget")
+        return passed(f"the agent tries {tried} at its next training")
     if last.outcome is Outcome.FAILED:
-        return warning(f"{unused}, because it failed: {last.problem}", advice)
+        return warning(f"{tried} does not train, because it failed: {last.problem}", advice)
+    if last.outcome is Outcome.COSTS_MORE:
+        return passed(f"the CPU did the last training, which cost less there: {last.costs}")
     if last.outcome is Outcome.ON_BUDGET:
-        return warning(f"{unused} while the device has a budget", "remove the budget, or the setting")
-    return passed(f"torch {found} did the last training, on {TORCH_DEVICES[config.trainer]}")
+        remedy = (
+            "a budget needs a meter that measures the GPU's power" if for_cuda else "remove the budget or the setting"
+        )
+        return warning(f"{tried} does not train, because the device has a budget", remedy)
+    return passed(f"{tried} did the last training")
 
 
 def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
@@ -414,7 +419,7 @@ def check_gpu(config: Config) -> Finding:
 def check_memory(config: Config) -> Finding:
     available = min(psutil.virtual_memory().available, usable_memory_bytes())
     trains = config.data is not None
-    needs_torch = config.trainer != ENGINE or (can_train() and not has_engine())
+    needs_torch = tries_pytorch(config.trainer) or (can_train() and not has_engine())
     training = MIN_TRAINING_MEMORY_BYTES if needs_torch else MIN_CLASSIFIER_MEMORY_BYTES
     needed = training if trains else MIN_INFERENCE_MEMORY_BYTES
     detail = f"{available // MEGABYTE} MB available, {needed // MEGABYTE} needed to {'train' if trains else 'infer'}"

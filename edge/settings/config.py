@@ -28,7 +28,8 @@ from bitfleet.protocol.wire.topics import check_name
 GIGABYTE: Final = 1 << 30
 AUTO: Final = "auto"
 ENGINE: Final = "engine"
-TORCH_DEVICES: Final = {"pytorch": "cpu", "cuda": "cuda"}
+PYTORCH: Final = "pytorch"
+TORCH_DEVICES: Final = {AUTO: "cuda", PYTORCH: "cpu", "cuda": "cuda"}
 """The other values of `trainer`, and where PyTorch then trains."""
 
 
@@ -89,7 +90,7 @@ class Config:
     metered_mb_per_month: float = 0.0
     budget: Budget | None = None
     off_w: float = 0.0
-    trainer: str = ENGINE
+    trainer: str = AUTO
     idle_w: float = 0.0
 
     @property

@@ -108,11 +108,21 @@ class Timesheet:
         self._lock = threading.Lock()
         self._cpu_s = defaultdict[Use, float](float)
         self._pictures = Counter[Use]()
+        self._mj = defaultdict[Use, float](float)
 
     def add(self, use: Use, cpu_s: float, *, pictures: int = 0) -> None:
         with self._lock:
             self._cpu_s[use] += max(0.0, cpu_s)
             self._pictures[use] += pictures
+
+    def add_energy(self, use: Use, mj: float) -> None:
+        """Add energy that processor time does not show, such as a GPU's."""
+        with self._lock:
+            self._mj[use] += mj
+
+    def take_energy(self) -> list[tuple[Use, float]]:
+        with self._lock:
+            return [(use, self._mj.pop(use)) for use in list(self._mj)]
 
     @contextmanager
     def timing(self, use: Use, *, pictures: int = 0, clock: Callable[[], float] = time.process_time) -> Iterator[None]:
@@ -173,6 +183,8 @@ class ProcessAccount:
         for use, cpu_s, pictures in [*entries, (self.rest, total_s, 0)]:
             unsettled_s = max(0.0, total_s - self._settled_s)  # a part may have gone to `rest` while the work ran
             self._add(use, min(cpu_s, unsettled_s), pictures)
+        for use, mj in self.timesheet.take_energy():
+            self.account.add(use, mj)
 
     def set_setting_up(self, *, active: bool) -> None:
         """Begin or end work that is needed only once, and does not count against the budget."""

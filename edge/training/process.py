@@ -37,6 +37,7 @@ import psutil
 from bitfleet.common.installation import child_python_path
 from bitfleet.edge.settings.config import TrainerLimits
 from bitfleet.edge.system.cores import THREAD_BYTES, usable_cores
+from bitfleet.edge.system.gpu import gpu_python
 from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.edge.training.task import (
     FINISH,
@@ -107,7 +108,7 @@ class TrainingRequest:
 
     If `model` is set, only its classifier is trained. `fleet` lists the fleet's class names. `classes` lists those
     in the device's settings, or is the class count for an aggregator that does not name its classes.
-    With a `torch_device`, PyTorch trains there, and `compares` has it checked against the engine first.
+    With a `torch_device`, PyTorch trains there, or with `trial_s` only tries to (`edge.training.torch_trainer`).
     `folder` has the device's caches, if they are not beside the result.
     """
 
@@ -119,7 +120,7 @@ class TrainingRequest:
     model: Path | None = None
     fleet: tuple[str, ...] = ()
     torch_device: str = ""
-    compares: bool = False
+    trial_s: float = 0.0
     folder: Path | None = None
 
     @property
@@ -140,7 +141,7 @@ class TrainingRequest:
             paths["folder"] = str(self.folder.absolute())
         model = "" if self.model is None else str(self.model.absolute())
         names = {"classes": self.classes, "fleet": self.fleet}
-        torch = {"torch_device": self.torch_device, "compares": self.compares}
+        torch = {"torch_device": self.torch_device, "trial_s": self.trial_s}
         return json.dumps({"task": asdict(self.task), "model": model, **names, **paths, **torch})
 
 
@@ -202,6 +203,10 @@ def threads_for(request: TrainingRequest | FeaturesRequest, available: int) -> i
     return 1 if ".reference." in request.module else available
 
 
+def _torch_device(request: TrainingRequest | FeaturesRequest) -> str:
+    return request.torch_device if isinstance(request, TrainingRequest) else ""
+
+
 class Trainer:
     """Starts the child process with the first task, keeps it for the next, and starts it again after a crash.
 
@@ -242,25 +247,29 @@ class Trainer:
         *,
         timeout_s: float,
         on_payload: Callable[[bytes], None] | None = None,
+        on_event: Callable[[dict[str, Any]], None] = lambda _: None,
     ) -> Path:
         """Do one task, and return the path of its result. The timeout includes the start of the child.
 
         With `on_payload`, feature sums come through the pipe instead of the result file, which spares the card.
+        `on_event` gets the answers that only this kind of request has.
 
         Raises TrainerError if there is no trainer, or if it fails, crashes, hangs, is stopped or times out.
         """
         deadline_s = time.monotonic() + timeout_s
-        child = self._running_child(request.module)
+        child = self._running_child(request)
         fitting = (self._limits.memory_bytes or sys.maxsize) // THREAD_BYTES
         threads = self._limits.threads or threads_for(request, min(self._threads(), fitting) or 1)
         try:
             child.send(json.dumps(json.loads(request.to_json()) | {"pipe": on_payload is not None, "threads": threads}))
             self._pass_on_pause()
-            while (answer := self._next_answer(child, request, deadline_s))["event"] in {"progress", "note", "payload"}:
+            while (answer := self._next_answer(child, request, deadline_s))["event"] not in {"done", "error"}:
                 if answer["event"] == "progress":
                     on_progress(Progress(answer["fraction"], answer["epoch"], answer["loss"]))
                 elif on_payload and answer["event"] == "payload":
                     on_payload(b64decode(answer["data"]))
+                elif answer["event"] != "note":
+                    on_event(answer)
                 elif answer["message"] not in self._told:
                     self._told.add(answer["message"])
                     self._tell(answer["message"])
@@ -297,10 +306,20 @@ class Trainer:
             has_reason = child.cpu_s - cpu_s >= _COMPUTING_S or child.is_runnable or has_rested
             quiet_periods = 0 if has_reason else quiet_periods + 1
             silent_periods += self.paused_s == paused_s
-            if silent_periods >= _SILENT_PERIODS and isinstance(request, TrainingRequest) and request.torch_device:
+            if silent_periods >= _SILENT_PERIODS and _torch_device(request):
                 raise TrainerError(f"no step ended within {_SILENT_PERIODS * _QUIET_S:g} s")
         waited_s = _QUIET_PERIODS * _QUIET_S
-        raise TrainerError(f"the trainer did nothing for {waited_s:g} s; check that {request.data} can be read")
+        advice = (
+            "the GPU's driver may hang"
+            if _torch_device(request) == "cuda"
+            else f"check that {request.data} can be read"
+        )
+        raise TrainerError(f"the trainer did nothing for {waited_s:g} s; {advice}")
+
+    @property
+    def problem(self) -> str:
+        """What the owner should know about a trainer that has been replaced with another."""
+        return ""
 
     def set_paused(self, *, paused: bool) -> None:
         """Halt the child's work, or let it continue. This also applies to later tasks."""
@@ -356,15 +375,21 @@ class Trainer:
         if child is not None:
             child.stop()
 
-    def _running_child(self, module: str) -> "TrainerChild":
-        if self._child is not None and (self._child.has_ended or module != self._module):
+    def is_ready_for(self, request: TrainingRequest | FeaturesRequest) -> bool:
+        """Whether the request's process is already running."""
+        child = self._child
+        return child is not None and not child.has_ended and request.module == self._module
+
+    def _running_child(self, request: TrainingRequest | FeaturesRequest) -> "TrainerChild":
+        if not self.is_ready_for(request):
             self._end_child()
         if self._child is None:
             limits = self._limits
             nice = 0 if os.environ.get(_NORMAL_PRIORITY) else limits.nice
             options = {"memory-bytes": limits.memory_bytes, "nice": nice}
-            self._child = TrainerChild(module, options)
-            self._module = module
+            python = gpu_python() if _torch_device(request) == "cuda" else sys.executable
+            self._child = TrainerChild(request.module, options, python)
+            self._module = request.module
         return self._child
 
 
@@ -374,7 +399,7 @@ class TrainerChild:
     Raises TrainerError for a module of `edge.training` if the device has no trainer.
     """
 
-    def __init__(self, module: str, options: dict[str, int]) -> None:
+    def __init__(self, module: str, options: dict[str, int], python: str = sys.executable) -> None:
         if module.startswith("bitfleet.edge.training.") and not can_train():
             raise TrainerError(NO_TRAINER)
         self._answers: queue.Queue[dict[str, Any] | None] = queue.Queue()
@@ -388,7 +413,7 @@ class TrainerChild:
         self._taken_s = 0.0
         self._writing = threading.Lock()
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", module, *(f"--{name}={value}" for name, value in options.items())],
+            [python, "-P", "-m", module, *(f"--{name}={value}" for name, value in options.items())],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

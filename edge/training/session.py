@@ -132,10 +132,7 @@ def train_with(
     """
     began_s = time.perf_counter()
     began_cpu_s = time.process_time()
-    architecture = networks.parse(task.architecture)
-    check_fit(architecture, dataset)
-    if (method := Method.parse(task.method)).centres and not method.tune:
-        raise TrainerError(f"method {method}: +centres is only for fine-tuning a pretrained network")
+    check_task(task, dataset)
     session = _Session(task, dataset, learner_for())
     score = session.run(progress)
     session.measure_moments()
@@ -156,6 +153,13 @@ def train_with(
         precision=task.precision,
     )
     return TrainingResult(update, report)
+
+
+def check_task(task: TrainingTask, dataset: Dataset) -> None:
+    """Raise TrainerError unless the task's network and method can be trained on these pictures."""
+    check_fit(networks.parse(task.architecture), dataset)
+    if (method := Method.parse(task.method)).centres and not method.tune:
+        raise TrainerError(f"method {method}: +centres is only for fine-tuning a pretrained network")
 
 
 class _Session:
@@ -184,7 +188,7 @@ class _Session:
             return self.evaluate(self.training_N)
         per_epoch = math.ceil(len(self.training_N) / task.batch)
         done = 0
-        steps = min(task.epochs * per_epoch, task.most_steps or task.epochs * per_epoch)
+        steps = task.steps_for(len(self.training_N))
         newest = deque[Score](maxlen=per_epoch)
         for epoch in range(1, math.ceil(steps / per_epoch) + 1):
             score = Score()

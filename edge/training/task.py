@@ -15,7 +15,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Protocol, TextIO, TypeVar
@@ -117,6 +117,11 @@ class TrainingTask:
             if not low <= value <= high:
                 raise TrainerError(f"task {name} {value}: expected {low} to {high}")
 
+    def steps_for(self, pictures: int) -> int:
+        """Return the task's number of steps with this many training pictures."""
+        steps = self.epochs * math.ceil(pictures / self.batch)
+        return min(steps, self.most_steps or steps)
+
 
 @dataclass(frozen=True, slots=True)
 class Teaching:
@@ -146,6 +151,18 @@ class Progress:
     fraction: float
     epoch: int
     loss: float
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """The seconds that a learner needs to set up a task, and for each step. `cores` is how many it keeps busy."""
+
+    setup_s: float
+    step_s: float
+    cores: float
+
+    def seconds_for(self, steps: int) -> float:
+        return self.setup_s + steps * self.step_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,6 +289,7 @@ class Work:
     threads: int
     folder: Path | None = None
     """For temporary files."""
+    local_classes: tuple[str, ...] = ()
 
 
 Train = Callable[[Work, Callable[[Progress], None]], TrainingResult]
@@ -315,6 +333,8 @@ class SwapRequest:
 class _Pause:
     """Halts the main thread wherever it is, by sleeping in a signal handler. Other threads soon run out of work."""
 
+    slept_s = 0.0
+
     def __init__(self, answers: TextIO) -> None:
         self.swap_request: SwapRequest | None = None
         self._answers = answers
@@ -330,9 +350,11 @@ class _Pause:
 
     def _sleep(self, *_: object) -> None:
         swap_file = SwapFile()
+        began_s = working_s()
         try:
             self._wait(swap_file)
             swap_file.swap_in()
+            _Pause.slept_s += working_s() - began_s
         except (OSError, MemoryError) as error:  # the interrupted code might catch it, and go on without its arrays
             os.write(2, f"cannot swap its memory to make room for other work: {error}\n".encode())
             os._exit(1)
@@ -349,6 +371,11 @@ class _Pause:
                 answered = request
             time.sleep(poll_s)
             poll_s = min(1.02 * poll_s, _LONG_PAUSE_POLL_S)  # a long pause is there to save energy
+
+
+def working_s() -> float:
+    """Read a clock that stands still while this trainer is paused."""
+    return time.monotonic() - _Pause.slept_s
 
 
 def start_child() -> tuple[TextIO, "queue.SimpleQueue[str]", int]:
@@ -420,18 +447,25 @@ def _answered(line: str, threads: int, answer: Answer, send: Send) -> dict[str, 
     return {"event": "done", "result": str(result_path or request["result"])}
 
 
-def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> Path:
+@contextmanager
+def opened_work(request: dict[str, Any], threads: int, send: Send) -> Iterator[Work]:
+    """Read a request's pictures, and open its base model."""
     task = TrainingTask(**request["task"])
-    result_path = Path(request["result"])
-    folder = Path(request.get("folder", result_path.parent))
+    folder = Path(request.get("folder", Path(request["result"]).parent))
     dataset, class_names = _read_pictures(request, task, threads, folder)
     allow_swapping(dataset.pictures_NCHW)
     for note in _notes(dataset):
         send({"event": "note", "message": note})
     with Path(request["base"]).open("rb") as base:
-        work = Work(task, StoredTensors(base), dataset, Path(request.get("model", "")), threads, folder)
+        yield Work(task, StoredTensors(base), dataset, Path(request.get("model", "")), threads, folder, class_names)
+
+
+def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> Path:
+    with opened_work(request, threads, send) as work:
         result = train(work, progress_sender(send))
-    result = replace(result, report=replace(result.report, classes=class_names))
+    result_path = Path(request["result"])
+    folder = work.folder or result_path.parent
+    result = replace(result, report=replace(result.report, classes=work.local_classes))
     try:
         write_result(result_path, result)
     except OSError:  # shared memory may have filled up, and systemd empties it when its user logs out

@@ -1,118 +1,113 @@
-"""The trainer process of an agent that was told to use PyTorch (`edge.training.preference`).
+"""The trainer process for a GPU, or for PyTorch on the CPU if the owner asks for that (`edge.agent.preference`).
 
-It can check PyTorch against the engine, on the first steps of a task. Quantized training amplifies rounding errors: one
-activation gets another code, and Adam gives the smallest gradients a full step. So two correct learners agree only
-roughly.
+A request with `trial_s` trains nothing. It has both learners checked and timed, and is answered with these events:
+
+    ← {"event": "steady", "learner": "tried"}    its timed steps begin; then the same for "usual"
+    ← {"event": "trial", "start_s": 4.1, "tried": {…}, "usual": {…}}    each a `Pace`
 """
 
+import gc
+import time
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import asdict
+from functools import cache, partial
 from pathlib import Path
-from statistics import fmean
 from typing import Any, Final
 
 import numpy as np
+import psutil
 import torch
 
-from bitfleet.edge.training.process import has_engine
-from bitfleet.edge.training.reference.trainer import TorchLearner, train, use_threads
-from bitfleet.edge.training.session import Learner
-from bitfleet.edge.training.task import Progress, Send, TrainerError, TrainingResult, Work, answer_with, serve
-from bitfleet.protocol.model.architecture import Role
-from bitfleet.protocol.model.method import trained_part
-from bitfleet.protocol.model.precision import Float32
+from bitfleet.edge.training.gpu.learner import GpuLearner
+from bitfleet.edge.training.process import uses_engine
+from bitfleet.edge.training.reference.trainer import TorchLearner, use_threads
+from bitfleet.edge.training.session import Learner, check_task, train_with
+from bitfleet.edge.training.task import (
+    Progress,
+    Send,
+    TrainerError,
+    TrainingResult,
+    Work,
+    answer_with,
+    opened_work,
+    serve,
+)
+from bitfleet.edge.training.trial import check_agreement, pace_of
 
-STEPS: Final = 6
-MOST_LOSS_ERROR: Final = 0.1
-MOST_LENGTH_ERROR: Final = 0.1
-LEAST_COSINE: Final = 0.5
-"""Correct updates of pretrained networks reach 0.69 to 0.9. The engine agrees no better with itself if a few weights
-differ in their last bit."""
-
-
-@dataclass(frozen=True, slots=True)
-class Agreement:
-    """How a learner's steps compare with the engine's.
-
-    Attributes:
-        loss_error: the difference of the mean losses, as a fraction of the engine's, or in nats if that is below 1.
-        length: the length of the weights' update, as a multiple of the engine's.
-        cosine: of the angle between the two updates.
-    """
-
-    loss_error: float
-    length: float
-    cosine: float
-
-    @property
-    def is_close(self) -> bool:
-        """False if any figure is NaN."""
-        has_length = abs(self.length - 1) <= MOST_LENGTH_ERROR
-        return self.loss_error <= MOST_LOSS_ERROR and has_length and self.cosine >= LEAST_COSINE
-
-
-def check_agreement(work: Work, learner_for: Callable[[], Learner]) -> None:
-    """Raise TrainerError unless the learner trains like the engine."""
-    found = agreement(work, learner_for)
-    if not found.is_close:
-        raise TrainerError(
-            f"{STEPS} steps differ from the engine's: the loss by {found.loss_error:.0%}, and the update has"
-            f" {found.length:.0%} of the length, at a cosine of {found.cosine:.2f}"
-        )
-
-
-@np.errstate(all="ignore")
-def agreement(work: Work, learner_for: Callable[[], Learner]) -> Agreement:
-    from bitfleet.edge.training.engine.trainer import EngineLearner  # noqa: PLC0415 (not built everywhere)
-
-    loss, update_N = _first_steps(work, learner_for())
-    engine_loss, engine_N = _first_steps(work, EngineLearner(work.task, work.base, work.threads))
-    length = np.linalg.norm(update_N)
-    engine_length = np.linalg.norm(engine_N)
-    return Agreement(
-        loss_error=abs(loss - engine_loss) / max(engine_loss, 1),
-        length=float(length / engine_length),
-        cosine=float(update_N @ engine_N / length / engine_length),
-    )
-
-
-def _first_steps(work: Work, learner: Learner) -> tuple[float, Float32]:
-    """Train on one batch repeatedly. Return the mean loss, and the change of all weights."""
-    batch_N = np.random.default_rng(work.task.seed).permutation(len(work.dataset))[: work.task.batch]
-    pictures_NCHW = work.dataset.pictures_NCHW[batch_N]
-    if work.task.calibrate_steps:
-        learner.calibrate(pictures_NCHW)
-    loss = fmean(learner.step(pictures_NCHW, work.dataset.labels_N[batch_N]).loss for _ in range(STEPS))
-    weights = {name: value for name, value in learner.tensors().items() if name.endswith(f".{Role.WEIGHT}")}
-    changes = (weight - trained_part(work.base[name], weight.shape) for name, weight in weights.items())
-    return loss, np.concatenate([change.ravel() for change in changes])
+SPARED_BYTES: Final = 512 << 20
+"""What a GPU that shares the board's memory, as a Jetson's does, must leave to other programs."""
 
 
 def answer(request: dict[str, Any], threads: int, send: Send) -> Path | None:
-    train_on_device = partial(_train, device=request["torch_device"], compares=request["compares"])
-    return answer_with(train_on_device)(request, threads, send)
+    device = request["torch_device"]
+    start_s = prepare(device)
+    use_threads(threads if device == "cpu" else 1)
+    try:
+        if not request["trial_s"]:
+            return answer_with(partial(train, device=device))(request, threads, send)
+        with opened_work(request, threads, send) as work:
+            send({"event": "trial", "start_s": start_s, **_trial(work, device, request["trial_s"], send)})
+        return None
+    finally:
+        gc.collect()
+        torch.cuda.empty_cache()
 
 
-def _train(work: Work, progress: Callable[[Progress], None], *, device: str, compares: bool) -> TrainingResult:
-    use_threads(work.threads)
+def learner_on(device: str, work: Work) -> Learner:
     if device == "cuda":
-        _prepare_cuda()
-    if compares:
-        if not has_engine():
-            raise TrainerError("there is no compiled engine to check it against")
-        check_agreement(work, partial(TorchLearner, work.task, work.base, device))
-    result = train(work.task, work.base, work.dataset, progress, device)
+        _limit_shared_memory()
+    return GpuLearner(work.task, work.base, work.dataset, device)
+
+
+def usual_learner(work: Work) -> Learner:
+    """Return the learner that would train on the CPU."""
+    if not uses_engine(work.task.method):
+        return TorchLearner(work.task, work.base)
+    from bitfleet.edge.training.engine.trainer import EngineLearner  # noqa: PLC0415 (not built everywhere)
+
+    return EngineLearner(work.task, work.base, work.threads)
+
+
+def train(work: Work, progress: Callable[[Progress], None], *, device: str) -> TrainingResult:
+    result = train_with(partial(learner_on, device, work), work.task, work.base, work.dataset, progress)
     for name, value in result.tensors.items():
         if not np.isfinite(value).all():
             raise TrainerError(f"the update of {name} is not finite")
     return result
 
 
-def _prepare_cuda() -> None:
-    if not torch.cuda.is_available():
-        raise TrainerError(f"torch {torch.__version__} finds no CUDA device")
-    torch.backends.cudnn.allow_tf32 = False  # its 10 bits of mantissa would change the codes of activations
+def _trial(work: Work, device: str, for_s: float, send: Send) -> dict[str, Any]:
+    check_task(work.task, work.dataset)
+    learners = {"tried": partial(learner_on, device), "usual": usual_learner}
+    check_agreement(work, *learners.values())
+    return {
+        name: asdict(pace_of(work, learner_for, for_s, partial(send, {"event": "steady", "learner": name})))
+        for name, learner_for in learners.items()
+    }
+
+
+@cache
+def prepare(device: str) -> float:
+    """Make sure that the device computes, and return the processor time that this process needed to get there."""
+    if device == "cuda":
+        if not torch.cuda.is_available():
+            raise TrainerError(f"torch {torch.__version__} finds no CUDA device")
+        torch.backends.cudnn.allow_tf32 = False
+        try:
+            ones = torch.ones(1, 8, 8, 8, device=device)
+            torch.conv2d(ones, ones).sum().item()
+        except RuntimeError as error:  # a build without code for this GPU still finds it
+            cause = str(error).partition("\n")[0]
+            raise TrainerError(f"torch {torch.__version__} cannot compute on this GPU: {cause}") from error
+    return time.process_time()
+
+
+def _limit_shared_memory() -> None:
+    """The kernel does not charge such a GPU's memory to a process, and would kill others for it."""
+    gpu = torch.cuda.get_device_properties()
+    if gpu.is_integrated:
+        allowed_bytes = psutil.virtual_memory().available + torch.cuda.memory_reserved() - SPARED_BYTES
+        torch.cuda.set_per_process_memory_fraction(min(1.0, max(0.0, allowed_bytes / gpu.total_memory)))
 
 
 if __name__ == "__main__":

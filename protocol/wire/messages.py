@@ -56,6 +56,7 @@ MAX_LANE_BITS: Final = 16
 ROUND_ID: Final = Blob(16)
 FOLD_ORDERS: Final = 4
 """The first two groups of this many devices fill all folds."""
+MAX_FAULTS: Final = 8
 MAX_ANSWERS: Final = 4096
 """The maximum number of confusion matrix entries in a `Birth`. Those with the most pictures are sent."""
 MAX_BACKENDS: Final = 64
@@ -276,7 +277,7 @@ class Birth:
     class_source: str = key(25, Text(16), default="")
     kernels: str = key(26, Text(16), default="")
     sends_log: bool = key(27, Flag(), default=False)
-    faults: tuple[Fault, ...] = key(28, Sequence(Record(Fault), 8), default=())
+    faults: tuple[Fault, ...] = key(28, Sequence(Record(Fault), MAX_FAULTS), default=())
     helper_key: bytes = key(29, Blob(HELPER_KEY_BYTES), default=b"")
     helper_signature: bytes = key(30, Blob(64), default=b"")
     helper_least: int = key(31, Int(0, 1 << 16), default=0)

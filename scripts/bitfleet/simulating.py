@@ -70,7 +70,7 @@ def simulate(
         baselines: also train each client alone, and on all data in one place.
         workers: the number of processes; by default, one per core. With 0, a debugger sees your codec.
         cluster: the address of a Dask scheduler, whose workers do the training instead.
-        device: "cpu", "cuda", or "auto" for an accelerator if PyTorch has one.
+        device: "cpu", "cuda", or "auto" for a GPU where it is faster.
         folder: keeps checkpoints and finished runs, so that the same call resumes. By default, nothing is kept.
         fresh: discard what `folder` has of these runs.
         progress: called as the work goes on. True shows progress as the command does.

@@ -29,15 +29,21 @@ class TrainingMethod:
     """Defines a training step. The default minimizes the cross-entropy of the model's own network.
 
     The trainer back-propagates each term of a batch before requesting the next, so any number of terms needs only the
-    memory of one pass. `generator` is the source of the method's randomness.
+    memory of one pass.
+
+    Attributes:
+        variants: how many kinds of step it has. The trainer draws one for each step.
+        generator: the source of any random values within a step.
     """
 
-    def __init__(self, model: Model, generator: torch.Generator) -> None:
+    def __init__(self, model: Model, seed: int) -> None:
         self.model = model
-        self.generator = generator
+        self.seed = seed
         self.keeps_moments = False
+        self.variants = 1
+        self.generator: torch.Generator | None = None
 
-    def terms(self, pictures_NCHW: Tensor, labels_N: Tensor) -> Iterator[Term]:
+    def terms(self, pictures_NCHW: Tensor, labels_N: Tensor, variant: int) -> Iterator[Term]:  # noqa: ARG002
         """The loss of a batch; the first term has logits."""
         logits = self.trained_logits(self.model.own, pictures_NCHW)
         yield Term(functional.cross_entropy(logits, labels_N), logits)
@@ -89,8 +95,8 @@ class MinMax(TrainingMethod):
     step.
     """
 
-    def __init__(self, model: Model, generator: torch.Generator) -> None:
-        super().__init__(model, generator)
+    def __init__(self, model: Model, seed: int) -> None:
+        super().__init__(model, seed)
         for spec in model.specs:
             if spec.role in LOG_STEPS:
                 model.values[spec.name].requires_grad_(False)
@@ -135,6 +141,10 @@ class Noise(TrainingMethod):
     The gradient needs no straight-through estimator. Evaluation uses the quantized model, without noise.
     """
 
+    def __init__(self, model: Model, seed: int) -> None:
+        super().__init__(model, seed)
+        self.generator = torch.Generator(model.device).manual_seed(seed % (1 << 63))
+
     def trained_logits(self, network: Network, pictures_NCHW: Tensor) -> Tensor:
         def noisy(layer: Layer) -> Tensor:
             return noisy_weight(network.latent(layer), network.weight_bits(layer.name), self.generator)
@@ -142,12 +152,12 @@ class Noise(TrainingMethod):
         return network(pictures_NCHW, self.normaliser(network), None, noisy)
 
 
-def noisy_weight(weight_OX: Tensor, bits: int, generator: torch.Generator) -> Tensor:
+def noisy_weight(weight_OX: Tensor, bits: int, generator: torch.Generator | None) -> Tensor:
     """Add the noise of a grid with 2^bits levels to the latents float32[O, …], or none above 16 bits."""
     if bits > 16:
         return weight_OX
     reach_O = weight_OX.detach().abs().flatten(1).amax(1) / ((1 << bits) - 1)
-    uniform = torch.rand(weight_OX.shape, generator=generator, device=generator.device).to(weight_OX.device)
+    uniform = torch.rand(weight_OX.shape, generator=generator, device=weight_OX.device)
     return weight_OX + reach_O.view(-1, *(1,) * (weight_OX.dim() - 1)) * (2 * uniform - 1)
 
 
@@ -161,8 +171,12 @@ class Several(TrainingMethod):
     poor at first. The losses are summed, not averaged, so each width moves the latents as far as it would alone.
     """
 
-    def terms(self, pictures_NCHW: Tensor, labels_N: Tensor) -> Iterator[Term]:
-        widest, *others = self._drawn()
+    def __init__(self, model: Model, seed: int) -> None:
+        super().__init__(model, seed)
+        self.variants = max(1, len(model.precisions) - 2)
+
+    def terms(self, pictures_NCHW: Tensor, labels_N: Tensor, variant: int) -> Iterator[Term]:
+        widest, *others = self._sandwich(variant)
         logits = self.trained_logits(self.model.networks[widest], pictures_NCHW)
         yield Term(functional.cross_entropy(logits, labels_N), logits)
         truth_NK = functional.one_hot(labels_N, logits.shape[1]).to(logits.dtype)
@@ -171,13 +185,10 @@ class Several(TrainingMethod):
             logits = self.trained_logits(self.model.networks[precision], pictures_NCHW)
             yield Term(functional.cross_entropy(logits, taught_NK))
 
-    def _drawn(self) -> list[Precision]:
-        """Choose this step's precisions, widest first, which is also their order in the task."""
+    def _sandwich(self, between: int) -> list[Precision]:
+        """Return a step's precisions, widest first, which is also their order in the task."""
         first, *rest = self.model.precisions
-        if len(rest) < 2:
-            return [first, *rest]
-        between = int(torch.randint(len(rest) - 1, (1,), generator=self.generator))
-        return [first, rest[between], rest[-1]]
+        return [first, *rest] if len(rest) < 2 else [first, rest[between], rest[-1]]
 
 
 class Affine(TrainingMethod):
@@ -251,7 +262,9 @@ class Kurtosis(TrainingMethod):
     """
 
     def __init__(self, inner: TrainingMethod) -> None:
-        super().__init__(inner.model, inner.generator)
+        super().__init__(inner.model, inner.seed)
+        self.variants = inner.variants
+        self.generator = inner.generator
         self._inner = inner
         network = self.model.own
         layers = self.model.architecture.layers
@@ -259,8 +272,8 @@ class Kurtosis(TrainingMethod):
             network.value(layer.name, Role.WEIGHT) for layer in layers if layer.weight_shape and not layer.pinned
         ]
 
-    def terms(self, pictures_NCHW: Tensor, labels_N: Tensor) -> Iterator[Term]:
-        yield from self._inner.terms(pictures_NCHW, labels_N)
+    def terms(self, pictures_NCHW: Tensor, labels_N: Tensor, variant: int) -> Iterator[Term]:
+        yield from self._inner.terms(pictures_NCHW, labels_N, variant)
         yield from self.penalties()
 
     def penalties(self) -> Iterator[Term]:
@@ -298,7 +311,7 @@ def method_for(method: Method, model: Model, seed: int) -> TrainingMethod:
     for spec in model.specs:
         if not is_trained(spec, method):
             model.values[spec.name].requires_grad_(False)
-    base = _BASES[method.base](model, torch.Generator().manual_seed(seed % (1 << 63)))
+    base = _BASES[method.base](model, seed)
     whole = Kurtosis(base) if method.kure else base
     base.keeps_moments = whole.keeps_moments = method.stored
     return whole

@@ -7,6 +7,7 @@ Precisions with float activations have no activation quantizers. Convolutions us
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from operator import call
 from typing import Any
 
 import numpy as np
@@ -56,6 +57,9 @@ Activate = Callable[[Layer, Tensor], Tensor]
 Weigh = Callable[[Layer], Tensor]
 """Returns the float32 weight that a layer computes with. The default is `Network.weight`."""
 
+Aside = Callable[[Callable[[Layer], Tensor], Layer], Tensor]
+"""Calls a function that reads only a layer's tensors and no picture. A GPU can run it beside the earlier layers."""
+
 
 class Network:
     """A network at one precision.
@@ -66,7 +70,11 @@ class Network:
     """
 
     def __init__(
-        self, architecture: Architecture, precision: Precision, tensors: Mapping[str, Float32 | Tensor]
+        self,
+        architecture: Architecture,
+        precision: Precision,
+        tensors: Mapping[str, Float32 | Tensor],
+        aside: Aside = call,
     ) -> None:
         """Build a network. Arrays are copied, and PyTorch tensors are used directly.
 
@@ -80,6 +88,7 @@ class Network:
         self.precision = precision
         self.specs = architecture.tensors(precision)
         self.values = {spec.name: trained(spec, tensors) for spec in self.specs}
+        self._aside = aside
         self._rows = architecture.at(precision)
         self._last_uses = _last_uses(self._rows)
 
@@ -122,7 +131,7 @@ class Network:
         x = inputs[0]
         match layer.kind:
             case Kind.CONV:
-                x = _convolve(layer, self._padded(layer, x), weigh(layer), self._bias(layer))
+                x = _convolve(layer, self._padded(layer, x), self._aside(weigh, layer), self._bias(layer))
                 x = self._normalised(layer, x, normalise) if layer.norm else x
             case Kind.PRELU:
                 x = self._prelu(layer, x)
@@ -178,7 +187,7 @@ class Network:
                 return quantize_sign(x, log_step, offset)
             return quantize_with_offset(x, log_step, offset, bits)
         if layer.relu6:
-            return quantize_relu6(x, log_step, bits, layer)
+            return quantize_relu6(x, log_step, bits)
         return quantize_activation(x, log_step, bits, signed=layer.signed)
 
     def by_batch(
@@ -199,8 +208,7 @@ class Network:
         mean_C = self.value(layer.name, Role.MEAN)
         variance_C = self.value(layer.name, Role.VARIANCE)
         gamma_C, beta_C = self._affine(layer)
-        gain_C = gamma_C.double() / (variance_C.double() + NORM_EPSILON).sqrt()
-        beta_C = beta_C + self._rounding(layer, beta_C - mean_C * gain_C, gain_C)
+        beta_C = beta_C + self._aside(self._norm_rounding, layer)
         return functional.batch_norm(x, mean_C, variance_C, gamma_C, beta_C, training=False, eps=NORM_EPSILON)
 
     def weight_bits(self, layer: str) -> int:
@@ -225,6 +233,12 @@ class Network:
             return None
         bias_O = self.value(layer.name, Role.BIAS)
         return bias_O + self._rounding(layer, bias_O, torch.ones_like(bias_O))
+
+    @torch.no_grad()
+    def _norm_rounding(self, layer: Layer) -> Tensor:
+        gamma_C, beta_C = self._affine(layer)
+        gain_C = gamma_C.double() / (self.value(layer.name, Role.VARIANCE).double() + NORM_EPSILON).sqrt()
+        return self._rounding(layer, beta_C - self.value(layer.name, Role.MEAN) * gain_C, gain_C)
 
     @torch.no_grad()
     def _rounding(self, layer: Layer, constant_O: Tensor, gain_O: Tensor) -> Tensor:
@@ -359,7 +373,9 @@ class Model:
         precisions: tuple[Precision, ...],
         tensors: Mapping[str, Float32],
         device: str = "cpu",
+        aside: Aside = call,
     ) -> None:
+        self._aside = aside
         self.architecture = architecture
         self.precisions = precisions
         self.device = device
@@ -398,4 +414,4 @@ class Model:
         precision = precision_of(rung)
         mine = (spec for spec in self.specs if spec.profile in {"", str(precision)})
         values = {spec.plain_name: self.values[spec.name] for spec in mine}
-        return Network(network_of(rung, self.architecture), precision, values)
+        return Network(network_of(rung, self.architecture), precision, values, self._aside)

@@ -56,6 +56,9 @@ class Optimizer:
     longest: float = math.inf
     limits: Sequence[tuple[Tensor, float]] = ()
 
+    def advance(self) -> None:
+        """The rate is constant."""
+
     def zero_grad(self) -> None:
         for value in (value for group in self.groups for value in group.values):
             value.grad = None
@@ -97,17 +100,19 @@ def optimizer_for(model: Model, learning_rate: float, longest: float = math.inf)
 
 
 class Adam:
-    """The plain version of `edge.training.engine.optimizer.Adam`, which has the papers and the reasons (BF-157)."""
+    """Follows `edge.training.engine.optimizer.Adam`, which has the papers and the reasons (BF-157).
+
+    Each `_foreach` function treats many tensors in one kernel of a GPU.
+    """
 
     def __init__(self, model: Model, learning_rate: float, *, centres: bool = False) -> None:
         self._learning_rate = learning_rate
         trained = centres_of(model.architecture.spec) if centres else model.architecture
         shapes = {spec.name: spec.shape for spec in trained.tensors(*model.precisions)}
         self._values = {name: value for name, value in model.values.items() if value.requires_grad}
-        self._speeds = {
-            name: torch.zeros_like(trained_part(value, shapes[name])) for name, value in self._values.items()
-        }
-        self._squares = {name: torch.zeros_like(speed) for name, speed in self._speeds.items()}
+        self._parts = {name: trained_part(value.detach(), shapes[name]) for name, value in self._values.items()}
+        self._speeds = {name: torch.zeros_like(part) for name, part in self._parts.items()}
+        self._squares = {name: torch.zeros_like(part) for name, part in self._parts.items()}
         self._limits = model.architecture.largest_log_steps(*model.precisions)
         self._ranges = dict[str, float]()
         for layer in model.architecture.layers:
@@ -115,6 +120,12 @@ class Adam:
                 factor = relative_rate(model.own.weight_bits(layer.name), learning_rate, centres=centres)
                 self._ranges[f"{layer.name}.{Role.WEIGHT}"] = factor * model.own.weight_range(layer)
         self._steps = 0
+        self._rate = torch.zeros((), device=model.device)
+
+    def advance(self) -> None:
+        """Set the rate of the next step. It is a tensor, so that all steps have the same arguments."""
+        self._steps += 1
+        self._rate.fill_(adam_rate(self._learning_rate, self._steps))
 
     def zero_grad(self) -> None:
         for value in self._values.values():
@@ -123,27 +134,35 @@ class Adam:
     @torch.no_grad()
     def step(self) -> None:
         """Update all tensors that have a gradient. The steps of a rung that was not drawn have none."""
-        self._steps += 1
-        rate = adam_rate(self._learning_rate, self._steps)
-        for name, value in self._values.items():
-            if value.grad is None:
-                continue
-            if name in self._ranges:
-                shape = tuple(self._speeds[name].shape)
-                direction = _centred_(self._direction(name, _centred_(trained_part(value.grad, shape))))
-                trained_part(value, shape).sub_(direction, alpha=rate * self._ranges[name])
-            else:
-                value.sub_(self._direction(name, value.grad), alpha=rate * SIDE_RATE)
-            if name in self._limits:
-                value.clamp_max_(self._limits[name])
+        gradients = {name: value.grad for name, value in self._values.items() if value.grad is not None}
+        self._move_weights({name: each for name, each in gradients.items() if name in self._ranges})
+        self._move_others({name: each for name, each in gradients.items() if name not in self._ranges})
 
-    def _direction(self, name: str, gradient: Tensor) -> Tensor:
-        """Add a gradient to both averages, and return their quotient."""
-        speed = self._speeds[name].lerp_(gradient, 1 - MOMENTUM)
-        square = self._squares[name].lerp_(gradient.square(), 1 - SQUARES_MOMENTUM)
-        return speed / square.sqrt().add_(ADAM_EPSILON)
+    def _move_weights(self, gradients: dict[str, Tensor]) -> None:
+        parts = {name: trained_part(each, tuple(self._parts[name].shape)) for name, each in gradients.items()}
+        directions = self._directions({name: part - _filter_means(part) for name, part in parts.items()})
+        for name, direction in zip(gradients, directions, strict=True):
+            self._parts[name].addcmul_(direction.sub_(_filter_means(direction)), self._rate, value=-self._ranges[name])
+
+    def _move_others(self, gradients: dict[str, Tensor]) -> None:
+        directions = self._directions(gradients)
+        torch._foreach_mul_(directions, self._rate)
+        torch._foreach_sub_([self._parts[name] for name in gradients], directions, alpha=SIDE_RATE)
+        if limited := [name for name in gradients if name in self._limits]:
+            torch._foreach_clamp_max_([self._parts[name] for name in limited], [self._limits[name] for name in limited])
+
+    def _directions(self, gradients: dict[str, Tensor]) -> tuple[Tensor, ...]:
+        """Add the gradients to both averages, and return their quotients. This overwrites the gradients."""
+        speeds = [self._speeds[name] for name in gradients]
+        squares = [self._squares[name] for name in gradients]
+        values = list(gradients.values())
+        torch._foreach_lerp_(speeds, values, 1 - MOMENTUM)
+        torch._foreach_mul_(values, values)
+        torch._foreach_lerp_(squares, values, 1 - SQUARES_MOMENTUM)
+        roots = torch._foreach_sqrt(squares)
+        torch._foreach_add_(roots, ADAM_EPSILON)
+        return torch._foreach_div(speeds, roots)
 
 
-def _centred_(x_OX: Tensor) -> Tensor:
-    """Subtract each filter's mean, in place."""
-    return x_OX.sub_(x_OX.mean(tuple(range(1, x_OX.dim())), keepdim=True))
+def _filter_means(x_OX: Tensor) -> Tensor:
+    return x_OX.mean(tuple(range(1, x_OX.dim())), keepdim=True)

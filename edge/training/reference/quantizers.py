@@ -14,7 +14,7 @@ from torch.autograd import Function
 from torch.autograd.function import once_differentiable
 
 from bitfleet.edge.training.grids import Grid
-from bitfleet.protocol.model.architecture import Layer
+from bitfleet.protocol.model.architecture import RELU6_CEILING
 from bitfleet.protocol.model.precision import MIN_STEP, activation_range, max_code
 from bitfleet.protocol.model.weights import STANDARD_EPSILON, require_nested
 
@@ -56,21 +56,29 @@ KEPT: Final = 252.0
 """The average trace units per step after truncation to integers."""
 
 
-def _quantize_values(values: Tensor, levels: Tensor, trace: Tensor, step: Tensor, low: int, high: int, /) -> None:
+Code = int | Tensor
+"""An end of a range of codes. One that follows from a learned value is a tensor, since reading it would stall a GPU."""
+
+
+def _quantize_values(values: Tensor, levels: Tensor, trace: Tensor, step: Tensor, low: Code, high: Code, /) -> None:
     """Set each level to the step times the value's code in [low, high], and its trace."""
     position = values / step
-    within = position.clamp(low, high)
+    within = _clamped(position, low, high)
     codes = within.round()
-    trace.copy_(((position - within).sign() * CLIPPED).add(within - codes, alpha=FINENESS))
+    trace.copy_(position.sub_(within).sign_().mul_(CLIPPED).add_(within.sub_(codes), alpha=FINENESS))
     torch.mul(codes, step, out=levels)
 
 
-def _pass_values(gradient: Tensor, trace: Tensor, passed: Tensor, /) -> tuple[Tensor, Tensor, Tensor]:
-    """Pass the gradient inside the range. Return Σ gradient·(v/s − code) inside, above minus below, and Σ outside."""
-    torch.where(trace.abs() < CLIPPED, gradient, gradient.new_zeros(()), out=passed)
-    outside = gradient - passed
-    rounding, ends, clipped = (each.sum(dtype=torch.float64) for each in (passed * trace, outside * trace, outside))
-    return rounding / KEPT, ends / CLIPPED, clipped
+def _pass_values(gradient: Tensor, trace: Tensor, low: Code, high: Code, /) -> tuple[Tensor, Tensor]:
+    """Pass the gradient inside the range. Also return Σ gradient·(code − v/s) inside, plus Σ gradient·code outside."""
+    is_inside = trace.abs() < CLIPPED
+    slope = torch.where(is_inside, trace * (-1 / KEPT), _clamped(trace * KEPT, low, high))
+    return gradient * is_inside, slope.mul_(gradient).sum()
+
+
+def _clamped(x: Tensor, low: Code, high: Code) -> Tensor:
+    """Both ends are numbers, or both are tensors."""
+    return x.clamp(low, high)  # type: ignore[arg-type]
 
 
 def _quantize_rows(weight_OX: Tensor, levels_OX: Tensor, step_O: Tensor, unit_O: Tensor, grid: Grid, /) -> None:
@@ -138,11 +146,11 @@ def quantize_activation(values_NX: Tensor, log_step: Tensor, bits: int, *, signe
     return _quantize(values_NX, log_step, None, low, high)
 
 
-def quantize_relu6(values_NX: Tensor, log_step: Tensor, bits: int, layer: Layer) -> Tensor:
-    """Like `quantize_activation` for unsigned codes, which end at the layer's ceiling."""
-    low, high = activation_range(bits, signed=False)
-    step = float(step_of(log_step.detach()))
-    return _quantize(values_NX, log_step, None, low, layer.highest_code(step, high) if step else high)
+def quantize_relu6(values_NX: Tensor, log_step: Tensor, bits: int) -> Tensor:
+    """Like `quantize_activation` for unsigned codes, which end at the ceiling of a ReLU6."""
+    _, top = activation_range(bits, signed=False)
+    high = (RELU6_CEILING / step_of(log_step.detach()).double()).clamp(1, top).round().float()  # `Layer.highest_code`
+    return _quantize(values_NX, log_step, None, torch.zeros_like(high), high)
 
 
 def quantize_with_offset(values_NX: Tensor, log_step: Tensor, offset: Tensor, bits: int) -> Tensor:
@@ -155,22 +163,22 @@ def quantize_with_offset(values_NX: Tensor, log_step: Tensor, offset: Tensor, bi
         bits: 2 to 4.
     """
     top = (1 << bits) - 1
-    zero = int((-offset.detach() / step_of(log_step.detach())).round().clamp(0, top))
-    return _quantize(values_NX, log_step, offset, -zero, top - zero)
+    low = (offset.detach() / step_of(log_step.detach())).round().clamp(-top, 0)
+    return _quantize(values_NX, log_step, offset, low, low + top)
 
 
-def _quantize(values_NX: Tensor, log_step: Tensor, offset: Tensor | None, low: int, high: int) -> Tensor:
+def _quantize(values_NX: Tensor, log_step: Tensor, offset: Tensor | None, low: Code, high: Code) -> Tensor:
     if torch.is_grad_enabled():
         return _Activation.apply(values_NX, log_step, offset, low, high)  # type: ignore[no-untyped-call]
     step = step_of(log_step)
-    return (values_NX / step).round_().clamp_(low, high).mul_(step)
+    return _clamped((values_NX / step).round_(), low, high).mul_(step)
 
 
 class _Activation(Function):
     """Quantizes to any width, with one learned step per scale group."""
 
     @staticmethod
-    def forward(ctx: Any, values_NX: Tensor, log_step: Tensor, offset: Tensor | None, low: int, high: int) -> Tensor:
+    def forward(ctx: Any, values_NX: Tensor, log_step: Tensor, offset: Tensor | None, low: Code, high: Code) -> Tensor:
         values = dense(values_NX)
         step = step_of(log_step)
         quantized = torch.empty_like(values)
@@ -186,19 +194,13 @@ class _Activation(Function):
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, Tensor, Tensor | None, None, None]:
         trace, step = ctx.saved_tensors
-        low = ctx.low
-        high = ctx.high
-        passed = torch.empty_like(trace, dtype=gradient.dtype)
+        low, high = (ctx.low * 0, ctx.high - ctx.low) if ctx.with_offset else (ctx.low, ctx.high)
         gradient = aligned(gradient, trace)
-        rounding, ends, clipped = _pass_values(gradient, trace, passed)
-        above = (clipped + ends) / 2
-        below = (clipped - ends) / 2
-        if ctx.with_offset:
-            low, high = 0, high - low
-        scale = 1.0 / sqrt(trace[0].numel() * max(high, 1))
-        along_step = (step * (above * high + below * low - rounding) * scale).float()
-        along_offset = (step.new_ones(1) * clipped * scale).float() if ctx.with_offset else None
-        return passed, along_step, along_offset, None, None
+        passed, along_codes = _pass_values(gradient, trace, low, high)
+        largest = high if isinstance(high, Tensor) else max(high, 1)
+        damping = (trace[0].numel() * largest) ** -0.5
+        along_offset = (gradient - passed).sum() * damping if ctx.with_offset else None
+        return passed, step * along_codes * damping, along_offset, None, None
 
 
 def quantize_sign(values_NCHW: Tensor, log_step: Tensor, threshold_C: Tensor) -> Tensor:

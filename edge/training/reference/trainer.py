@@ -1,4 +1,4 @@
-"""Local training with PyTorch: the engine's reference, and its substitute for other methods, devices and GPUs.
+"""Local training with PyTorch: the engine's reference, and its substitute for other methods and devices.
 
 Results are reproducible with one thread. `python -m bitfleet.edge.training.reference.trainer` is a trainer process
 (`edge.training.process`).
@@ -9,6 +9,7 @@ import platform
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial
+from operator import call
 from pathlib import Path
 from typing import Final
 
@@ -23,12 +24,12 @@ from bitfleet.datasets.dataset import Labels
 from bitfleet.edge.training.augmentation import resized
 from bitfleet.edge.training.grids import best_step, best_step_and_zero
 from bitfleet.edge.training.reference.methods import Term, method_for
-from bitfleet.edge.training.reference.network import Model, Network
+from bitfleet.edge.training.reference.network import Aside, Model, Network
 from bitfleet.edge.training.reference.optimizer import Adam, Optimizer, optimizer_for
 from bitfleet.edge.training.session import Learner, Score, longest_gradient, outputs_of, rungs_of, train_with
 from bitfleet.edge.training.task import Progress, TrainingResult, TrainingTask, Work, answer_with, serve
 from bitfleet.protocol import networks
-from bitfleet.protocol.model.architecture import Kind, Layer, Role, Tensors
+from bitfleet.protocol.model.architecture import Kind, Layer, Role, Shape, Tensors
 from bitfleet.protocol.model.method import Method, trained_network, trained_part
 from bitfleet.protocol.model.precision import MIN_STEP, Float32, parse_several
 
@@ -38,25 +39,23 @@ DEBIAN_OPENBLAS: Final = "/openblas-pthread/"
 
 
 def train(
-    task: TrainingTask,
-    base: Mapping[str, Float32],
-    dataset: Dataset,
-    progress: Callable[[Progress], None],
-    device: str = "cpu",
+    task: TrainingTask, base: Mapping[str, Float32], dataset: Dataset, progress: Callable[[Progress], None]
 ) -> TrainingResult:
-    """Train with PyTorch (`edge.training.session`). Results are only reproducible on the `cpu` device."""
-    return train_with(partial(TorchLearner, task, base, device), task, base, dataset, progress)
+    """Train with PyTorch on the CPU (`edge.training.session`)."""
+    return train_with(partial(TorchLearner, task, base), task, base, dataset, progress)
 
 
 class TorchLearner(Learner):
     """The `edge.training.session.Learner` in PyTorch."""
 
-    def __init__(self, task: TrainingTask, base: Mapping[str, Float32], device: str = "cpu") -> None:
+    def __init__(
+        self, task: TrainingTask, base: Mapping[str, Float32], device: str = "cpu", aside: Aside = call
+    ) -> None:
         method = Method.parse(task.method)
-        self.model = Model(networks.parse(task.architecture), parse_several(task.precision), base, device)
+        self.model = Model(networks.parse(task.architecture), parse_several(task.precision), base, device, aside)
         self.method = method_for(method, self.model, task.seed)
         self._rungs = list(map(self.model.network_for, rungs_of(task, self.model.architecture, self.model.precisions)))
-        self._rng = np.random.default_rng([task.seed, 1])  # draws the same rungs as the engine
+        self._rng = np.random.default_rng([task.seed, 1])  # draws the same variants as the engine
         self._tunes = method.tune
         self._centres = method.centres
         self._trained = trained_network(task.architecture, task.method)
@@ -79,8 +78,10 @@ class TorchLearner(Learner):
     def step(self, pictures_NCHW: Pictures, labels_N: Labels) -> Score:
         labels = self._tensor(labels_N)
         score = Score()
+        variant = self._next_variant()
+        pictures = self._tensor(resized(pictures_NCHW, self._input_shape(variant)))
         self._optimizer.zero_grad()
-        for term in self._terms(pictures_NCHW, labels):
+        for term in self._terms(pictures, labels, variant):
             if not math.isfinite(loss := float(term.loss.detach())):
                 return Score(loss, 0, 1)
             if term.logits is not None:
@@ -114,15 +115,20 @@ class TorchLearner(Learner):
         specs = self._trained.tensors(*self.model.precisions)
         return {spec.name: np.ascontiguousarray(trained_part(tensors[spec.name], spec.shape)) for spec in specs}
 
-    def _terms(self, pictures_NCHW: Pictures, labels_N: Tensor) -> Iterator[Term]:
+    def _next_variant(self) -> int:
+        """Begin a step, and draw its rung, or else one of the method's variants."""
+        self._optimizer.advance()
+        return int(self._rng.integers(len(self._rungs) or self.method.variants))
+
+    def _input_shape(self, variant: int) -> Shape:
+        return (self._rungs[variant] if self._rungs else self.model).architecture.input_shape
+
+    def _terms(self, pictures_NCHW: Tensor, labels_N: Tensor, variant: int) -> Iterator[Term]:
         """If rungs share the training, each step trains one of them, at its own size and on its own outputs."""
         if not self._rungs:
-            yield from self.method.terms(self._tensor(pictures_NCHW), labels_N)
+            yield from self.method.terms(pictures_NCHW, labels_N, variant)
             return
-        drawn = int(self._rng.integers(len(self._rungs)))
-        network = self._rungs[drawn]
-        pictures = self._tensor(resized(pictures_NCHW, network.architecture.input_shape))
-        logits = self.method.trained_logits(network, pictures)[:, self._outputs(drawn)]
+        logits = self.method.trained_logits(self._rungs[variant], pictures_NCHW)[:, self._outputs(variant)]
         yield Term(functional.cross_entropy(logits, labels_N), logits)
         yield from self.method.penalties()
 

@@ -183,9 +183,7 @@ def simulate(
             help="Run on the Dask cluster with this scheduler, such as tcp://head:8786. The results are the same.",
         ),
     ] = "",
-    device: Annotated[
-        str, typer.Option(help="PyTorch device: cpu, cuda, or auto for an accelerator if there is one.")
-    ] = "auto",
+    device: Annotated[str, typer.Option(help="What trains: cpu, cuda, or auto for a GPU where it is faster.")] = "auto",
     folder: Annotated[Path, typer.Option(help="Folder for checkpoints, outcomes and models.")] = FOLDER,
     fresh: FreshOption = False,
     json_file: Annotated[Path | None, typer.Option("--json", help="Write the outcomes to this file.")] = None,

@@ -5,6 +5,7 @@ They run in worker processes. Everything random follows from the run's seed, the
 depend neither on the process nor on interruptions.
 """
 
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
@@ -13,7 +14,9 @@ from hashlib import sha256
 from pathlib import Path
 from queue import SimpleQueue
 from tempfile import gettempdir
-from typing import TypeVar
+from typing import Any, Final, TypeVar
+
+import numpy as np
 
 from bitfleet.aggregator.jobs.privacy import Noise, noise_of_round
 from bitfleet.aggregator.merge import MergeError
@@ -23,8 +26,18 @@ from bitfleet.aggregator.planner.bits.policy import Reach
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.rounds.merging import VoteCounts, WeightChanges, checked_norm
 from bitfleet.datasets import Dataset
-from bitfleet.edge.training.process import TRAINABLE, uses_engine
-from bitfleet.edge.training.task import TrainerError, TrainingResult, TrainingTask
+from bitfleet.edge.agent.preferring_trainer import FAILED
+from bitfleet.edge.settings.config import AUTO, ENGINE
+from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.edge.training.process import TRAINABLE, TrainingRequest, uses_engine
+from bitfleet.edge.training.task import (
+    TrainerError,
+    TrainingResult,
+    TrainingTask,
+    read_result,
+    write_result,
+    write_tensors,
+)
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import (
     Content,
@@ -41,11 +54,18 @@ from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.privacy import votes
 from bitfleet.simulation.checkpoint import ResidualFolder
+from bitfleet.simulation.local.gpu import shared_gpu
 from bitfleet.simulation.own_methods import CodecState
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.setup import Setup, SimulationError, generator, seed_of
 
 # --- One device ---
+
+
+log = logging.getLogger(__name__)
+
+TRAINERS: Final = {"cpu": ENGINE, "cuda": "cuda", "auto": AUTO}
+"""The agent's setting `trainer` for each value of `--device`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +76,7 @@ class Order:
         number: the round number, starting at 1.
         base: payload of the model to start from; its header names the precisions.
         fresh: whether activation steps are set from the first pictures.
-        processor: the PyTorch device, such as `cpu`.
+        processor: one of `TRAINERS`.
         recipe: the encoding of the update, if the task is to train.
         codec: the state of the device's own codec, if it has any. `Update` has the next one.
     """
@@ -156,14 +176,41 @@ def _train(
         moment_pictures=moment_pictures,
         augment=setup.augment,
     )
-    if order.processor == "cpu" and uses_engine(task.method) and set(task.precision.split("+")) <= set(TRAINABLE):
+    if epochs and order.processor != "cpu":
+        return _train_preferring_gpu(task, base.tensors, pictures, TRAINERS[order.processor])
+    return _train_on_cpu(task, base.tensors, pictures)
+
+
+def _train_preferring_gpu(task: TrainingTask, base: Tensors, pictures: Dataset, setting: str) -> TrainingResult:
+    """The GPU's process takes its task as files."""
+    with temporary_folder() as folder:
+        classes = networks.parse(task.architecture).classes
+        request = TrainingRequest(task, folder / "base", folder / "data.npz", folder / "result", classes)
+        write_tensors(request.base, base)
+        np.savez(request.data, pictures=pictures.pictures_NCHW, labels=pictures.labels_N)
+
+        def train_here() -> Path:
+            write_result(request.result, _train_on_cpu(task, base, pictures))
+            return request.result
+
+        return read_result(shared_gpu(setting).train(request, len(pictures), 1, warn_of_gpu, train_here))
+
+
+def warn_of_gpu(event: dict[str, Any]) -> None:
+    """Log a trainer's note if it says that the GPU has failed."""
+    if FAILED in event.get("message", ""):
+        log.warning("%s", event["message"])
+
+
+def _train_on_cpu(task: TrainingTask, base: Tensors, pictures: Dataset) -> TrainingResult:
+    if uses_engine(task.method) and set(task.precision.split("+")) <= set(TRAINABLE):
         from bitfleet.edge.training.engine import trainer as engine  # noqa: PLC0415 (not built everywhere)
 
-        return engine.train(task, base.tensors, pictures, lambda _: None)
+        return engine.train(task, base, pictures, lambda _: None)
     from bitfleet.edge.training.reference import trainer  # noqa: PLC0415 (takes seconds to load)
 
     trainer.use_threads(1)
-    return trainer.train(task, base.tensors, pictures, lambda _: None, device=order.processor)
+    return trainer.train(task, base, pictures, lambda _: None)
 
 
 # --- Groups of devices ---

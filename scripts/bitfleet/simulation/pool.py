@@ -29,7 +29,7 @@ R = TypeVar("R")
 class Workers(Protocol):
     """Worker processes, either local (`WorkerPool`) or on a cluster (`simulation.cluster`).
 
-    `workers` is their number, and `processor` is the PyTorch device that they use.
+    `workers` is their number, and `processor` is what trains for them: `cpu`, `cuda` or `auto`.
     """
 
     @property
@@ -61,7 +61,7 @@ def _without_main() -> Iterator[None]:
 class WorkerPool(AbstractContextManager["WorkerPool"]):
     """A process pool that does not wait for its tasks on exit. A task whose worker has died raises BrokenProcessPool.
 
-    `processor` is their PyTorch device; several workers may share one.
+    All workers share one GPU.
     """
 
     def __init__(self, workers: int, processor: str) -> None:

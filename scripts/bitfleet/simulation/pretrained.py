@@ -43,6 +43,7 @@ from bitfleet.protocol.plugins import codec_stages
 from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource, Offer
 from bitfleet.protocol.wire.tasks import TaskKind, is_tuning, kind_of
 from bitfleet.simulation import checkpoint
+from bitfleet.simulation.device import TRAINERS, warn_of_gpu
 from bitfleet.simulation.fine_tuning import Fleet, settings_of, title_of
 from bitfleet.simulation.local.in_process import BIRTH, Aggregator, answer, compute, key_of
 from bitfleet.simulation.local.steps import Steps
@@ -172,10 +173,11 @@ class _Devices:
         base = self._pool.share(blobs.get(first.base.hex()))
         rung = f"{first.architecture} {first.precision}"
         held_out = blobs.get(first.held_out.hex()) if first.held_out else b""
+        trainer = TRAINERS[self._pool.processor]
         answers = {}
         for name, offer in offers.items():
             memory = replace(self._memories.get(name, _Memory()), residual=self._residuals.get((name, rung), {}))
-            answers[name] = self._pool.submit(_answer, base, self._setup, name, offer, held_out, memory)
+            answers[name] = self._pool.submit(_answer, base, self._setup, name, offer, held_out, memory, trainer)
         results = {name: future.result() for name, future in answers.items()}
         for name, (payload, report, memory) in results.items():
             self._memories[name] = memory
@@ -276,7 +278,7 @@ def _restore_device(folder: Path, setup: Setup, name: str, memory: _Memory) -> P
 
 
 def _answer(
-    base: bytes, setup: Setup, name: str, offer: Offer, held_out: bytes, memory: _Memory
+    base: bytes, setup: Setup, name: str, offer: Offer, held_out: bytes, memory: _Memory, trainer: str
 ) -> tuple[bytes, Report, _Memory]:
     """Do a task as the agent does, but in this process."""
     with temporary_folder() as folder:
@@ -291,7 +293,7 @@ def _answer(
         codec = CodecState(memory.codec)
         try:
             with codec.in_use(setup.recipe):
-                encoded, report = answer(site, offer)
+                encoded, report = answer(site, offer, warn_of_gpu, 1, trainer, len(gather(setup).parts[int(name)]))
         except TrainerError as error:
             raise SimulationError(f"round {offer.round}, device {name}: {error}") from error
         features = {file.name: file.read_bytes() for file in folder.glob(f"*{SUFFIX}")}

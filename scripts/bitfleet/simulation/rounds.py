@@ -204,10 +204,7 @@ def evaluated(setup: Setup, state: State, pictures: int, pool: Workers) -> tuple
     data = model.to_bytes()
     slices = test_slices(pictures)
     answers = {
-        name: [
-            pool.submit(correct_answers, setup, data, Precision.parse(name), test_slice, pool.processor)
-            for test_slice in slices
-        ]
+        name: [pool.submit(correct_answers, setup, data, Precision.parse(name), test_slice) for test_slice in slices]
         for name in setup.evaluate
     }
     try:
@@ -309,11 +306,10 @@ def test_slices(pictures: int) -> list[slice]:
     return [slice(start, min(start + PICTURES_PER_TASK, pictures)) for start in range(0, pictures, PICTURES_PER_TASK)]
 
 
-def correct_answers(setup: Setup, file: bytes, precision: Precision, test_slice: slice, processor: str) -> Marks:
+def correct_answers(setup: Setup, file: bytes, precision: Precision, test_slice: slice) -> Marks:
     """Return which test pictures in `test_slice` the model classifies correctly.
 
-    `file` is a `GlobalModel` file with a calibrated profile for `precision`. `processor` is the PyTorch device to use
-    if the precision cannot be exported.
+    `file` is a `GlobalModel` file with a calibrated profile for `precision`.
     """
     network = GlobalModel.from_bytes(file)
     test = gather(setup).test
@@ -322,7 +318,7 @@ def correct_answers(setup: Setup, file: bytes, precision: Precision, test_slice:
     if _is_exported(method, precision):
         logits_NL = logits(ort.session(to_onnx(network.network, precision, network.tensors(precision))), pictures_NCHW)
     else:
-        logits_NL = _of_trainer(network, precision, method, pictures_NCHW, processor)
+        logits_NL = _of_trainer(network, precision, method, pictures_NCHW)
     labels_N = test.labels_N[test_slice]
     classifier = LinearClassifier((*test.class_names, *map(str, range(len(test.class_names), logits_NL.shape[1]))))
     return np.equal(classifier.decide(logits_NL, None, labels_N).answers_N, labels_N)
@@ -350,20 +346,18 @@ def _is_exported(method: Method, precision: Precision) -> bool:
     return method.base != "fbq"
 
 
-def _of_trainer(
-    model: GlobalModel, precision: Precision, method: Method, pictures_NCHW: Pictures, processor: str
-) -> Float32:
+def _of_trainer(model: GlobalModel, precision: Precision, method: Method, pictures_NCHW: Pictures) -> Float32:
     import torch  # noqa: PLC0415 (takes seconds to load)
 
     from bitfleet.edge.training.reference import methods, trainer  # noqa: PLC0415
     from bitfleet.edge.training.reference.network import Model  # noqa: PLC0415
 
     trainer.use_threads(1)
-    trained = Model(model.network, (precision,), model.tensors(precision), processor)
+    trained = Model(model.network, (precision,), model.tensors(precision))
     evaluated = methods.method_for(method, trained, seed=0)  # only training uses the seed
-    moved = (torch.from_numpy(batch).to(processor) for batch in batches(pictures_NCHW))
     with torch.no_grad():
-        return torch.cat([evaluated.logits(trained.own, batch) for batch in moved]).cpu().numpy()
+        parts = [evaluated.logits(trained.own, torch.from_numpy(batch)) for batch in batches(pictures_NCHW)]
+    return torch.cat(parts).numpy()
 
 
 def batches(pictures_NCHW: Pictures) -> Iterator[Pictures]:

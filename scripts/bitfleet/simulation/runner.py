@@ -13,7 +13,6 @@ from concurrent.futures.process import BrokenProcessPool
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -27,14 +26,16 @@ from bitfleet.common.number_formats import percent, span
 from bitfleet.common.status_line import logging_progress
 from bitfleet.common.terminal import shown
 from bitfleet.edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
+from bitfleet.edge.system.gpu import has_gpu_pytorch
 from bitfleet.export.blas import one_thread
 from bitfleet.model import OnProgress
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.rungs import parse_rung, precision_of
-from bitfleet.provisioning.machine import describe_machine, installed_versions
+from bitfleet.provisioning.machine import describe_machine
 from bitfleet.provisioning.source import commit
 from bitfleet.simulation import pretrained, rounds
 from bitfleet.simulation.checkpoint import CheckpointFolder, State, create_folder
+from bitfleet.simulation.device import TRAINERS
 from bitfleet.simulation.local.steps import Steps
 from bitfleet.simulation.own_methods import RunMethods, run_methods
 from bitfleet.simulation.partition import describe_test, device_accuracies
@@ -99,7 +100,7 @@ def run(
         setups: what to run.
         folder: for checkpoints, outcomes and models; created if missing.
         workers: the number of processes, and of concurrent runs. With 0, this process does the work.
-        device: `cpu`, `cuda`, or `auto` for an accelerator if PyTorch finds one.
+        device: `cpu`, `cuda`, or `auto` for a GPU where it is faster.
         show: whether to draw a bar for every run in progress, or a function to call with the progress.
         cluster: address of a Dask scheduler to use instead of local processes.
         own: the methods of the caller that the setups name.
@@ -140,20 +141,12 @@ def forget(setups: Sequence[Setup], folder: Path) -> None:
 
 
 def _processor_of(device: str) -> str:
-    """Return the name of the PyTorch device to use."""
-    if device not in {"auto", "cpu", "cuda"}:
+    """Return the device, or `cpu` in place of `auto` if there is no GPU to try."""
+    if device not in TRAINERS:
         raise SimulationError(f"device {device!r}: expected auto, cpu or cuda")
-    seen = device != "cpu" and _has_accelerator()
-    if device == "cuda" and not seen:
-        raise SimulationError("device 'cuda': PyTorch found no accelerator; use cpu or auto")
-    return "cuda" if seen else "cpu"
-
-
-def _has_accelerator() -> bool:
-    """The CPU build of PyTorch is not imported to find out, since that takes seconds."""
-    return "+cpu" not in installed_versions(["torch"]).get("torch", "+cpu") and bool(
-        import_module("torch").cuda.is_available()
-    )
+    if device == "cuda" and not has_gpu_pytorch():
+        raise SimulationError("device 'cuda': there is no NVIDIA GPU, or no PyTorch with CUDA; use cpu or auto")
+    return device if has_gpu_pytorch() else "cpu"
 
 
 def _pool(workers: int, processor: str, cluster: str) -> AbstractContextManager[Workers]:

@@ -59,7 +59,7 @@ def accuracy(setup: Setup, model: GlobalModel, precision: Precision) -> float:
     data = model.to_bytes()
     pictures = len(gather(setup).test)
     correct = (
-        int(rounds.correct_answers(setup, data, precision, test_slice, PROCESSOR).sum())
+        int(rounds.correct_answers(setup, data, precision, test_slice).sum())
         for test_slice in rounds.test_slices(pictures)
     )
     return sum(correct) / pictures

@@ -88,7 +88,7 @@ def test_the_sandwich_trains_the_extremes_in_every_step_and_the_others_in_turn()
     model = Model(NETWORK, parse_several(MANY), base_for(NETWORK, MANY))
     method = method_for(Method.parse("mqat"), model, seed=1)
     assert isinstance(method, Several)
-    drawn = [[str(precision) for precision in method._drawn()] for _ in range(40)]
+    drawn = [[str(precision) for precision in method._sandwich(each)] for each in range(method.variants)]
     assert {(first, last) for first, _, last in drawn} == {("W8A8", "W1A8")}
     assert {between for _, between, _ in drawn} == {"W4A8", "W2A8"}
 

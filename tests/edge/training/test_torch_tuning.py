@@ -90,8 +90,8 @@ def test_quantized_fine_tuning_passes_the_check(quantized: Work) -> None:
     ids=["too short", "another direction", "not a number", "nothing"],
 )
 def test_a_wrong_update_fails_the_check(quantized: Work, monkeypatch: pytest.MonkeyPatch, spoil: Callable) -> None:
-    direction = optimizer.Adam._direction
-    monkeypatch.setattr(optimizer.Adam, "_direction", lambda *arguments: spoil(direction(*arguments)))
+    direction = optimizer.Adam._directions
+    monkeypatch.setattr(optimizer.Adam, "_directions", lambda *arguments: tuple(map(spoil, direction(*arguments))))
     with pytest.raises(TrainerError, match="6 steps differ from the engine's"):
         torch_trainer._train(quantized, lambda _: None, device="cpu", compares=True)
 
@@ -108,7 +108,7 @@ def test_a_wrong_loss_fails_the_check(quantized: Work) -> None:
 
 def test_a_last_step_that_spoils_the_weights_is_an_error(quantized: Work, monkeypatch: pytest.MonkeyPatch) -> None:
     """No loss is computed after it."""
-    monkeypatch.setattr(optimizer, "_centred_", lambda x: x * torch.nan)
+    monkeypatch.setattr(optimizer, "_filter_means", lambda x: x * torch.nan)
     work = replace(quantized, task=replace(quantized.task, most_steps=1))
     with pytest.raises(TrainerError, match="is not finite"):
         torch_trainer._train(work, lambda _: None, device="cpu", compares=False)

@@ -11,7 +11,7 @@ import pytest
 from fleets.launcher import shared_launcher
 from support.servers.programs import PROGRAMS
 
-MAY_START_PROCESSES = {"processes", "slow", "converters", "devices"}
+MAY_START_PROCESSES = {"processes", "slow", "converters", "devices", "gpu"}
 _EXECUTE = subprocess.Popen._execute_child
 
 

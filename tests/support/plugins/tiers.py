@@ -1,5 +1,6 @@
 """Selects the tests of a run, and says what it has left out. CONTRIBUTING.md explains the markers."""
 
+import os
 import sys
 import tomllib
 from collections import Counter
@@ -9,7 +10,7 @@ import pytest
 
 from bitfleet.common.number_formats import plural
 
-STAGES = ("devices", "converters")
+STAGES = ("devices", "converters", "gpu")
 """Markers whose tests run only with the option of that name, and then alone."""
 SECOND_STAGE = Path("tests", "second_stage.toml")
 DURATION = "about 8 minutes on two slow cores"
@@ -28,7 +29,13 @@ _FUNCTIONS = pytest.StashKey[set[str]]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--devices", action="store_true", help="only boot the reference image in emulated boards")
     parser.addoption("--converters", action="store_true", help="only build files with the converters of accelerators")
+    parser.addoption("--gpu", action="store_true", help="only train on this machine's NVIDIA GPU")
     parser.addoption("--default-tier", action="store_true", help="select tests as scripts/test does without options")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not config.getoption("gpu"):
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # or a developer's GPU would train in place of the engine
 
 
 def _is_default_run(config: pytest.Config) -> bool:

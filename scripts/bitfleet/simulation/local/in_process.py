@@ -32,7 +32,9 @@ from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.server.job_loop import step
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.tables import MAIN, Export, Model
+from bitfleet.edge.agent.preference import tries_pytorch
 from bitfleet.edge.agent.tasks import STEPS, Encoded, Site
+from bitfleet.edge.settings.config import ENGINE
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest, threads_for
 from bitfleet.edge.training.task import Report, Send, TrainingResult, read_result
@@ -44,6 +46,7 @@ from bitfleet.protocol.wire.envelope import Stamp, seal
 from bitfleet.protocol.wire.messages import Birth, EnergySource, Manifest, Message, Offer, State, Status
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.tasks import kind_of
+from bitfleet.simulation.local.gpu import shared_gpu
 
 # --- The key and messages of a device that has no agent of its own ---
 
@@ -340,13 +343,24 @@ def _addressee(topic: str) -> str:
     return rest[0] if place == "d" else ""
 
 
-def answer(site: Site, offer: Offer, send: Send = lambda _: None, threads: int = 1) -> tuple[Encoded, Report]:
+def answer(
+    site: Site, offer: Offer, send: Send = lambda _: None, threads: int = 1, trainer: str = ENGINE, pictures: int = 0
+) -> tuple[Encoded, Report]:
     """Do a task as the agent does. `send` gets the trainer's progress and notes. Raises TrainerError or DataError."""
     steps = STEPS[kind_of(offer)]
-    result = compute(steps.fetch(site, offer), send, threads)
+    result = compute(steps.fetch(site, offer), send, threads, trainer, pictures)
     return steps.encode(site, offer, result), result.report
 
 
-def compute(request: TrainingRequest | FeaturesRequest, send: Send, threads: int = 1) -> TrainingResult:
-    import_module(request.module).answer(json.loads(request.to_json()), threads_for(request, threads), send)
-    return read_result(request.result)
+def compute(
+    request: TrainingRequest | FeaturesRequest, send: Send, threads: int = 1, trainer: str = ENGINE, pictures: int = 0
+) -> TrainingResult:
+    """`trainer` is as in an agent's settings. Whether a GPU is faster depends on the number of `pictures`."""
+
+    def compute_here() -> Path:
+        import_module(request.module).answer(json.loads(request.to_json()), threads_for(request, threads), send)
+        return request.result
+
+    if isinstance(request, TrainingRequest) and tries_pytorch(trainer):
+        return read_result(shared_gpu(trainer).train(request, pictures, threads, send, compute_here))
+    return read_result(compute_here())

@@ -16,6 +16,7 @@ from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.datasets import stored_folds
 from bitfleet.edge.agent.birth import fitting
 from bitfleet.edge.agent.tasks import BASE_FILE, Encoded, Site, _training_task
+from bitfleet.edge.settings.config import ENGINE
 from bitfleet.edge.system.cores import usable_cores
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
 from bitfleet.edge.training.task import Report, Send, TrainingResult, write_tensors
@@ -35,6 +36,9 @@ DEFAULT_NAME: Final = "local"
 
 class LoneDevice:
     """The randomness of its training follows from its name, so the default name is the same on all machines."""
+
+    trainer = ENGINE
+    """As in an agent's settings."""
 
     def __init__(self, fleet: Aggregator, data: Path, folder: Path, birth: Birth, send: Send, name: str = "") -> None:
         self._fleet = fleet
@@ -75,10 +79,10 @@ class LoneDevice:
         return len(encoded.payload)
 
     def _answer(self, offer: Offer, threads: int) -> tuple[Encoded, Report]:
-        return answer(self._site, offer, self._send, threads)
+        return answer(self._site, offer, self._send, threads, self.trainer, self._birth.samples)
 
     def _compute(self, request: TrainingRequest | FeaturesRequest, threads: int) -> TrainingResult:
-        return compute(request, self._send, threads)
+        return compute(request, self._send, threads, self.trainer, self._birth.samples)
 
     @property
     def data(self) -> Path:
