@@ -37,7 +37,9 @@ def measure(
     precision: Annotated[
         str | None, typer.Option("--precision", help="Precisions to measure, for both models and --train.")
     ] = None,
-    train: Annotated[str | None, typer.Option("--train", help="Measure a training step of this network.")] = None,
+    train: Annotated[
+        str | None, typer.Option("--train", help="Measure a training step of this network, also on a GPU.")
+    ] = None,
     train_batch: Annotated[str, typer.Option("--train-batch", help="Pictures per training step.")] = "32",
     seconds: Annotated[
         float | None,

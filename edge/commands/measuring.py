@@ -36,7 +36,7 @@ from bitfleet.edge.measure.document import Document, Limits, Plan, read_document
 from bitfleet.edge.measure.history import Entry, remember
 from bitfleet.edge.measure.ladder import Ladder, NoLadder, ladder_of_fleet
 from bitfleet.edge.measure.meters.base import Description, Meter
-from bitfleet.edge.measure.meters.choose import open_meter
+from bitfleet.edge.measure.meters.choose import open_gpu_meter, open_meter
 from bitfleet.edge.measure.meters.power import seconds_for
 from bitfleet.edge.measure.per_call import MIN_READINGS
 from bitfleet.edge.measure.pictures import pictures_for
@@ -46,8 +46,10 @@ from bitfleet.edge.measure.report import comparison_table, notes_on, summary, ta
 from bitfleet.edge.measure.run import measure as measure_all
 from bitfleet.edge.measure.run import steps_of
 from bitfleet.edge.measure.subject import (
+    GPU,
     Facts,
     ForeignFile,
+    Kind,
     MeasureError,
     ModelFile,
     OnProvider,
@@ -61,6 +63,7 @@ from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.permissions import Access, require_access
 from bitfleet.edge.system.budget import above_idle_j
+from bitfleet.edge.system.gpu import has_gpu_pytorch
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.day import Day, Part
 from bitfleet.protocol.errors import ProtocolError
@@ -272,9 +275,35 @@ def measured(
     with open_meter(settings.meter) as opened, ExitStack() as stack:
         for note in opened.notes:
             say(f"{note}; energy is {opened.meter.description.source}", style="yellow", stderr=stderr)
-        plan = for_meter(plan, opened.meter.description, quick=quick, keeps_windows=keeps_windows)
+
+        def run(together: list[Subject], meter: Meter) -> Document:
+            fitted = for_meter(plan, meter.description, quick=quick, keeps_windows=keeps_windows)
+            return _with_progress(together, meter, fitted, settings.idle_w)
+
         others = _on_providers(subjects, settings, plan.threads, stack)
-        return _with_progress([*subjects, *others], opened.meter, plan, settings.idle_w)
+        document = run([*subjects, *others], opened.meter)
+        steps = [subject.facts for subject in subjects if subject.facts.kind is Kind.TRAINING]
+        if not (steps and document.complete and has_gpu_pytorch()):
+            return document
+        with open_gpu_meter(settings.meter, opened.meter) as on_gpu:
+            document = replace(document, gpu_problems=on_gpu.notes)
+            return _with_gpu_steps(document, steps, partial(run, meter=on_gpu.meter))
+
+
+def _with_gpu_steps(document: Document, steps: list[Facts], run: Callable[[list[Subject]], Document]) -> Document:
+    """Add each step on the GPU, measured alone: a GPU that a process holds would add its power to the other rows."""
+    for facts in steps:
+        step = TrainingStep(facts.architecture, facts.precision, facts.batch, document.plan.threads, GPU)
+        try:
+            alone = run([step])
+        except MeasureError as error:
+            document = replace(document, gpu_problems=(*document.gpu_problems, str(error)))
+            continue
+        row = replace(alone.subjects[0], meter=alone.meter, baseline=alone.baseline)
+        document = replace(document, subjects=(*document.subjects, row), complete=alone.complete)
+        if not document.complete:
+            break
+    return document
 
 
 def _on_providers(subjects: list[Subject], settings: Config, threads: int, stack: ExitStack) -> Iterator[Subject]:

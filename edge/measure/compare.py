@@ -121,10 +121,15 @@ class Comparison:
 
 
 def within(document: Document) -> list[Comparison]:
-    """Compare each subject with the first of the same kind and batch size, pairing windows of the same turn."""
+    """Compare each subject with the first of the same kind and batch size, pairing windows of the same turn.
+
+    A step on the GPU is compared with the same step on the CPU.
+    """
     made: list[Comparison] = []
     for number, second in enumerate(document.subjects):
         before = document.subjects[:number]
+        if second.facts.is_gpu_step:
+            before = tuple(one for one in before if one.facts.precision == second.facts.precision)
         first = next((one for one in before if _workload(one) == _workload(second)), None)
         if first is not None:
             made.append(_within(first, second, single=document.plan.threads == 1 and _on_cpu(first, second)))
@@ -198,8 +203,9 @@ def _pairs(first: Document, second: Document) -> list[tuple[Measured, Measured]]
             if is_free and is_same_work and all(identity(one.facts)) and identity(one.facts) == identity(other.facts):
                 partners[left] = right
     pairs = [(first.subjects[left], second.subjects[right]) for left, right in sorted(partners.items())]
-    if not pairs and len(first.subjects) == len(second.subjects) == 1:
-        pairs = [(first.subjects[0], second.subjects[0])]
+    lefts, rights = ([one for one in run.subjects if not one.facts.is_gpu_step] for run in (first, second))
+    if not pairs and len(lefts) == len(rights) == 1:
+        pairs = [(lefts[0], rights[0])]
     if not pairs:
         labels = ["; ".join(subject.label for subject in document.subjects) or "none" for document in (first, second)]
         raise DocumentError(f"nothing to compare: the first has {labels[0]}, the second {labels[1]}")

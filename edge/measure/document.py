@@ -89,6 +89,9 @@ class Measured:
     reading_ms: float | None = field(default=None, metadata=ADDED_LATER)
     day: Day | None = field(default=None, metadata=ADDED_LATER)
     """The device's whole day with this model. Only the rows of a ladder have one."""
+    meter: Description | None = field(default=None, metadata=ADDED_LATER)
+    baseline: Baseline | None = field(default=None, metadata=ADDED_LATER)
+    """A step on the GPU is measured after the other subjects, with its own meter and idle power."""
 
     @property
     def marked_label(self) -> str:
@@ -137,6 +140,8 @@ class Document:
     yardstick_ms: tuple[float, ...]
     subjects: tuple[Measured, ...]
     limits: Limits | None = field(default=None, metadata=ADDED_LATER)
+    gpu_problems: tuple[str, ...] = field(default=(), metadata=ADDED_LATER)
+    """Why a step on the GPU, or its energy, is missing."""
 
 
 def write_document(path: Path, document: Document) -> None:

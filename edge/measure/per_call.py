@@ -6,7 +6,7 @@ everything drawn from the supply.
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import hypot
 from statistics import fmean
 from typing import Final
@@ -144,6 +144,8 @@ class CallEnergy:
     error: float | None = field(default=None, metadata=ADDED_LATER)
     board_mj: float | None = field(default=None, metadata=ADDED_LATER)
     """A measured `net_mj`, converted from what the meter covers to the whole board."""
+    gpu_mj: float | None = field(default=None, metadata=ADDED_LATER)
+    """The measured part of a modelled `net_mj`, if a meter saw only the GPU."""
 
     @property
     def planned_mj(self) -> float | None:
@@ -189,6 +191,36 @@ def energy_of(
     return CallEnergy(
         EnergySource.MEASURED, gross_mj, net_mj, min(each_mj), max(each_mj), load.note, load.error, board_mj
     )
+
+
+def gpu_energy_of(
+    windows: Sequence[WindowEnergy],
+    modelled_mj: float,
+    meter: Description,
+    baseline: Baseline | None,
+    idle_w: float = 0.0,
+) -> CallEnergy:
+    """Energy of one call that uses both the GPU and the processor. The model covers only the processor."""
+    seen = energy_of(windows, modelled_mj, meter, baseline, idle_w)
+    unknown = CallEnergy(
+        EnergySource.MODELLED, None, None, None, None, "energy is unknown, because no meter sees the GPU"
+    )
+    if not meter.covers_gpu and meter.accuracy is not Accuracy.GPU:
+        return unknown
+    if seen.source is EnergySource.MODELLED:
+        return replace(unknown, note=seen.note.replace("modelled", "energy is unknown", 1))
+    if meter.covers_gpu:
+        return seen
+    return _sum(seen, _modelled(windows, modelled_mj, idle_w or idle_watts(processor()), ""))
+
+
+def _sum(gpu: CallEnergy, rest: CallEnergy) -> CallEnergy:
+    """Add the modelled rest of the machine to the measured GPU. Such a sum counts as modelled."""
+    names = ("gross_mj", "net_mj", "low_mj", "high_mj")
+    sums_mj = {name: getattr(gpu, name) + getattr(rest, name) for name in names}
+    parts = f"{gpu.net_mj:.4g} mJ measured on the GPU, and {rest.net_mj:.4g} mJ modelled for the processor"
+    note = f"{parts}; {gpu.note}" if gpu.note else parts
+    return replace(rest, **sums_mj, note=note, gpu_mj=gpu.net_mj)
 
 
 def _modelled(windows: Sequence[WindowEnergy], net_mj: float, idle_w: float, note: str) -> CallEnergy:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
 from itertools import repeat
 from statistics import fmean, median
 from typing import Final
@@ -111,6 +110,7 @@ def notes_on(document: Document) -> Iterator[str]:
         yield "interrupted: the results cover only the finished windows"
     if document.baseline is not None and document.baseline.note:
         yield document.baseline.note
+    yield from document.gpu_problems
     yield from _waiting(document)
     if unsteady := [each for each in document.subjects if each.warm_up.calls and not each.warm_up.steady]:
         labels = "; ".join(each.label for each in unsteady)
@@ -121,6 +121,8 @@ def notes_on(document: Document) -> Iterator[str]:
             yield f"{subject.label}: agrees with the CPU on {subject.facts.agreement:.0%} of the pictures"
             if subject.energy is not None and subject.energy.source is EnergySource.MODELLED:
                 yield f"{subject.label}: modelled energy covers only the CPU"
+        if subject.baseline is not None and subject.baseline.note:
+            yield f"{subject.label}: {subject.baseline.note}"
         if subject.energy is not None and subject.energy.note:
             yield f"{subject.label}: {subject.energy.note}"
 
@@ -189,8 +191,20 @@ def _rung_rows(document: Document, limits: Limits, escape: Callable[[str], str])
 
 
 def _energy_cells(document: Document, subject: Measured) -> dict[str, str]:
-    columns = _energy_columns(document)
-    return {name: _number(None) if subject.energy is None else of(subject.energy) for name, of in columns.items()}
+    """A column for each meter and one for the model, and the total from the same source."""
+    energies = [(each.energy, _energy_column(document, each)) for each in document.subjects if each.energy is not None]
+    cells = dict.fromkeys(sorted(column for _, column in energies), _number(None))
+    if subject.energy is not None:
+        cells[_energy_column(document, subject)] = _net(subject.energy)
+    if any(energy.gross_mj is not None for energy, _ in energies):
+        cells["total"] = _number(None if subject.energy is None else subject.energy.gross_mj)
+    return cells
+
+
+def _energy_column(document: Document, subject: Measured) -> str:
+    if subject.energy is not None and subject.energy.source is EnergySource.MEASURED:
+        return f"mJ, measured:{(subject.meter or document.meter).name}"
+    return "mJ, modelled"
 
 
 def _speed_up(document: Document, subject: Measured) -> str:
@@ -208,21 +222,7 @@ def _times(subject: Measured) -> Iterator[str]:
     return map(_number, (latency.p50_ms, latency.p90_ms, latency.p99_ms, latency.max_ms, latency.cpu_p50_ms))
 
 
-def _energy_columns(document: Document) -> dict[str, Callable[[CallEnergy], str]]:
-    """Measured and modelled figures in separate columns, and the total from the same source."""
-    sources = {subject.energy.source for subject in document.subjects if subject.energy is not None}
-    names = {EnergySource.MEASURED: f"mJ, measured:{document.meter.name}", EnergySource.MODELLED: "mJ, modelled"}
-    columns: dict[str, Callable[[CallEnergy], str]] = {
-        name: partial(_net, source) for source, name in names.items() if source in sources
-    }
-    if any(subject.energy and subject.energy.gross_mj is not None for subject in document.subjects):
-        columns["total"] = lambda energy: _number(energy.gross_mj)
-    return columns
-
-
-def _net(source: EnergySource, energy: CallEnergy) -> str:
-    if energy.source is not source:
-        return _number(None)
+def _net(energy: CallEnergy) -> str:
     is_rough = energy.error is not None and energy.error > ROUGH
     return ("~" if is_rough else "") + _number(energy.net_mj)
 

@@ -26,6 +26,7 @@ from bitfleet.edge.measure.per_call import (
     WindowEnergy,
     baseline_of,
     energy_of,
+    gpu_energy_of,
     latency_of,
     warm_up,
 )
@@ -89,6 +90,8 @@ def measure(
                 tell(f"{trace.subject.facts.label}: warm-up")
                 _load_and_warm_up(trace, plan, stack)
             _turns(traces, meter, plan, tell, yardstick_ms)
+            if any(subject.facts.is_gpu_step for subject in subjects):
+                stack.close()  # a GPU draws more for as long as a process holds it
             idle += _idle(meter, plan, tell, "idle, after")
         complete = True
     except KeyboardInterrupt:
@@ -184,7 +187,8 @@ def _measured(traces: Sequence[_Trace], meter: Meter, baseline: Baseline | None,
         counted = [(calls, energy) for calls, window, energy in trace.windows if window.turn in turns]
         energies = [energy for _, energy in counted]
         latency = latency_of([calls for calls, _ in counted]) if counted else None
-        energy = energy_of(energies, latency.modelled_mj, meter.description, baseline, idle_w) if latency else None
+        call_energy = gpu_energy_of if facts.is_gpu_step else energy_of
+        energy = call_energy(energies, latency.modelled_mj, meter.description, baseline, idle_w) if latency else None
         yield Measured(
             label=f"{label}{again}",
             facts=facts,

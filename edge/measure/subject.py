@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -33,6 +34,7 @@ from bitfleet.edge.inference.session import (
 from bitfleet.edge.measure.pictures import batches_of, pictures_or_noise
 from bitfleet.edge.measure.plain import ADDED_LATER
 from bitfleet.edge.measure.trial import Trial
+from bitfleet.edge.system.gpu import gpu_python
 from bitfleet.edge.system.stopwatch import MS_PER_S, NS_PER_MS, Calls, repeat
 from bitfleet.edge.training.process import TRAINABLE, TrainerChild
 from bitfleet.edge.training.task import TrainerError
@@ -46,6 +48,8 @@ from bitfleet.protocol.operators.provenance import FOREIGN, has_changed_graph
 
 PATIENCE_S: Final = 600.0
 """Allowed on top of the window length. Small boards run out of memory before a single step takes this long."""
+GPU: Final = "gpu"
+"""The trainer on the GPU, as `edge.training.stepping` names it."""
 
 
 class MeasureError(ExpectedError):
@@ -81,6 +85,10 @@ class Facts:
     file: str = field(default="", metadata=ADDED_LATER)
     rung: str = field(default="", metadata=ADDED_LATER)
     in_use: bool = field(default=False, metadata=ADDED_LATER)
+
+    @property
+    def is_gpu_step(self) -> bool:
+        return self.kind is Kind.TRAINING and self.provider != CPU
 
     @property
     def network(self) -> str:
@@ -220,21 +228,20 @@ def _identify(session: Any, name: str) -> tuple[Architecture, Precision, float |
 
 
 class TrainingStep:
-    """One training step, run in a child process like the agent's trainer.
+    """One training step, run in a child process like the agent's trainer. `trainer` is `CPU` or `GPU`.
 
     Raises MeasureError if the network is unknown or cannot be trained at that precision.
     """
 
-    def __init__(self, architecture: str, precision: str, batch: int, threads: int = 1) -> None:
+    def __init__(self, architecture: str, precision: str, batch: int, threads: int = 1, trainer: str = CPU) -> None:
         try:
             network = networks.parse(architecture)
         except ProtocolError as error:
             raise MeasureError(f"--train {architecture}: {error}") from error
         if precision not in TRAINABLE:
             raise MeasureError(f"training at precision {precision!r}: expected one of {', '.join(TRAINABLE)}")
-        self.facts = Facts(
-            Kind.TRAINING, network.spec, precision, batch, "", None, training_energy_mj(network, samples=batch)
-        )
+        modelled_mj = training_energy_mj(network, samples=batch)
+        self.facts = Facts(Kind.TRAINING, network.spec, precision, batch, "", None, modelled_mj, provider=trainer)
         self.load_ms = self.first_call_ms = 0.0
         self._threads = threads
         self._child: TrainerChild | None = None
@@ -242,12 +249,15 @@ class TrainingStep:
     def __enter__(self) -> Self:
         began_ns = time.perf_counter_ns()
         facts = self.facts
+        options = {"threads": self._threads, "nice": 0}
+        python = gpu_python() if facts.is_gpu_step else sys.executable
+        trainer = {"trainer": facts.provider} if facts.is_gpu_step else {}
         try:
-            self._child = TrainerChild("bitfleet.edge.training.stepping", {"threads": self._threads, "nice": 0})
-        except TrainerError as error:
+            self._child = TrainerChild("bitfleet.edge.training.stepping", options, python=python)
+        except (TrainerError, OSError) as error:
             raise MeasureError(f"{facts.label}: {error}") from error
         try:
-            self._ask(architecture=facts.architecture, precision=facts.precision, batch=facts.batch)
+            self._ask(architecture=facts.architecture, precision=facts.precision, batch=facts.batch, **trainer)
             self.load_ms = (time.perf_counter_ns() - began_ns) / NS_PER_MS
             self.first_call_ms = self.run(0, 1).p50_ms
         except BaseException:

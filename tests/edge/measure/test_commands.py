@@ -119,7 +119,8 @@ def test_training_steps_at_two_precisions(tmp_path: Path) -> None:
     out = tmp_path / "run.json"
     train = ("--train", SPEC, "--precision", "fp32,W8A8", "--train-batch", "8")
     edge("measure", *train, *SHORT, "--json", out, "--state", tmp_path)
-    assert [one.label for one in read_document(out).subjects] == ["training fp32, batch 8", "training W8A8, batch 8"]
+    on_cpu = read_document(out).subjects[:2]
+    assert [one.label for one in on_cpu] == ["training fp32, batch 8", "training W8A8, batch 8"]
 
 
 @pytest.mark.processes

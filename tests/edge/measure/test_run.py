@@ -96,6 +96,7 @@ def test_the_schema_knows_every_key_and_no_other(tmp_path: Path) -> None:
     jsonschema.validate(json.loads(json.dumps(plain)), schema)
     window = plain["subjects"][0]["windows"][0]
     added_later = {"provider", "agreement", "file", "waited", "rung", "in_use", "cpu_limit", "native_kernels", "limits"}
+    added_later |= {"gpu_problems"}
     for holder in (plain, plain["conditions"], plain["subjects"][0]["facts"], window):
         for key in holder.keys() - added_later:
             value = holder.pop(key)
