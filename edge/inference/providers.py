@@ -34,6 +34,8 @@ WRONG_ANSWERS: Final = "gives wrong results"
 _TENSORRT = "TensorrtExecutionProvider"
 _CUDA = "CUDAExecutionProvider"
 _OPENVINO = "OpenVINOExecutionProvider"
+_CUDA_OPTIONS: Final = {"use_tf32": "0", "cudnn_conv_use_max_workspace": "0"}
+"""By default, products keep only 10 bits of their factors, and cuDNN may take memory that a Jetson's CPU needs too."""
 
 
 class _Provider(NamedTuple):
@@ -44,7 +46,7 @@ class _Provider(NamedTuple):
 
 _PROVIDERS: Final = {
     "tensorrt": _Provider(_TENSORRT, Form.SYMMETRIC, {"trt_int8_enable": "True"}),
-    "cuda": _Provider(_CUDA, Form.FLOAT, {}),
+    "cuda": _Provider(_CUDA, Form.FLOAT, _CUDA_OPTIONS),
     "openvino-gpu": _Provider(_OPENVINO, Form.QDQ, {"device_type": "GPU"}),
     "openvino-npu": _Provider(_OPENVINO, Form.QDQ, {"device_type": "NPU"}),
     "openvino": _Provider(_OPENVINO, Form.QDQ, {"device_type": "CPU"}),
@@ -128,7 +130,7 @@ class Engine:
             own["num_of_threads"] = str(threads)  # no `cache_dir`: 1.24 writes that file again at every load
         elif native == _TENSORRT:
             own = {"trt_fp16_enable": "True"} if self._precision.is_float else own
-            others = [_CUDA]
+            others = [(_CUDA, _CUDA_OPTIONS)]
             own |= {"trt_engine_cache_enable": "True", "trt_engine_cache_path": str(folder)} if folder else {}
         try:
             session = runtime().InferenceSession(

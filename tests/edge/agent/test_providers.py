@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from threading import Event
+from unittest.mock import Mock
 
 import numpy as np
 import onnx
@@ -83,6 +84,19 @@ def test_a_gpu_gets_the_rounding_of_narrow_activations(
     monkeypatch.setattr(providers, "installed", lambda: ["cuda"])
     backbone = onnx.load_from_string(providers.Engine(export(0, precision), "cuda")._backbone)
     assert any(node.op_type == "QuantizeLinear" for node in backbone.graph.node) == rounds
+
+
+@pytest.mark.parametrize("provider", providers.NVIDIA)
+def test_cuda_computes_in_full_precision_with_a_small_workspace(monkeypatch: pytest.MonkeyPatch, provider: str) -> None:
+    monkeypatch.setattr(providers, "installed", lambda: [provider])
+    engine = providers.Engine(export(0), provider)
+    session = Mock(side_effect=RuntimeError("no GPU"))
+    monkeypatch.setattr(providers.runtime(), "InferenceSession", session)
+    monkeypatch.setattr(providers.runtime(), "preload_dlls", Mock())
+    with pytest.raises(ProviderFailed, match="no GPU"):
+        engine.load(1)
+    options = dict(session.call_args.kwargs["providers"])["CUDAExecutionProvider"]
+    assert options == {"use_tf32": "0", "cudnn_conv_use_max_workspace": "0"}
 
 
 @pytest.fixture
