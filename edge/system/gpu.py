@@ -9,8 +9,8 @@ from typing import Final
 from bitfleet.common.installation import installed_version
 from bitfleet.edge.system.board import has_nvidia_gpu
 
-OWN_PYTHON: Final = Path("/opt/bitfleet-gpu/bin/python")
-"""`flash jetson --gpu` installs it with PyTorch, for the trainer's process alone."""
+OWN_PYTHON: Final = Path("/opt/bitfleet-gpu/pytorch/bin/python")
+"""`flash jetson --gpu` installs it with PyTorch, for the trainer's process alone. It outlives updates of the agent."""
 
 
 def gpu_python() -> str:

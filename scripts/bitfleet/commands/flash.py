@@ -68,7 +68,7 @@ from bitfleet.provisioning.flash.disks import (
     write_image,
 )
 from bitfleet.provisioning.flash.identity import Fleet, stored_release_key
-from bitfleet.provisioning.flash.jetson import check_settings, jetson_installer, logged_in
+from bitfleet.provisioning.flash.jetson import GPU_FAILED, check_settings, jetson_installer, logged_in
 from bitfleet.provisioning.flash.pi_os import describe_card, write_identity
 from bitfleet.provisioning.image.build import build_image, check_programs, own_mirror
 from bitfleet.provisioning.package import debian, libraries, slot
@@ -297,6 +297,9 @@ def jetson(
     who: Identity,
     package: Packages = None,
     release_key: ReleaseKey = None,
+    gpu: Annotated[
+        bool, typer.Option("--gpu", help="Also install PyTorch, to train on the GPU. Needs JetPack 6 or later.")
+    ] = False,
     source: Annotated[str, typer.Option(help="Deprecated: use --package.")] = "",
     container: Annotated[str, typer.Option(help="Deprecated: the agent no longer runs in a container.")] = "",
 ) -> None:
@@ -320,13 +323,15 @@ def jetson(
             own = agent_package.jetson_package(packages if package else [], begin, target)
         key = _release_key(release_key, packages)
         file = who.boot_file()  # last, since it creates a token
-        installer = jetson_installer(file, [own, *packages], key)
+        installer = jetson_installer(file, [own, *packages], key, gpu=gpu)
         if remote is None:
             print(installer, end="")
             return
-        remote.install(installer)
+        status = remote.install(installer)
     say(f"{destination}: ready; it asks to join as {who}", stderr=True)
     who.print_camera_link(file)
+    if status == GPU_FAILED:
+        raise FlashError(f"{destination}: --gpu failed for the reason above; the agent can still train on the CPU")
 
 
 @app.command()

@@ -19,6 +19,9 @@ from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.provisioning.flash import FlashError
 from bitfleet.provisioning.package.libraries import JETPACK_4, TARGETS, Target
 
+GPU_FAILED: Final = 69
+"""The installer's exit status if only `--gpu` has failed: EX_UNAVAILABLE, which none of its other steps returns."""
+
 
 def check_settings(file: BootFile) -> None:
     """Reject what a Jetson cannot do."""
@@ -33,13 +36,15 @@ def check_settings(file: BootFile) -> None:
         raise FlashError(f"data = {data!r}: expected a full path on the Jetson")
 
 
-def jetson_installer(file: BootFile, packages: Sequence[Path], release_key: str) -> str:
+def jetson_installer(file: BootFile, packages: Sequence[Path], release_key: str, *, gpu: bool) -> str:
     """Return the script for one Jetson, followed by the packages. `release_key` is in hex, or empty."""
     camera = file.settings.get("camera")
     values = {
         "BOOT_FILE": file.dump().decode(),
         "RELEASE_KEY": release_key,
         "SOURCE": "" if camera is None or camera.get("command") else camera.get("source", "auto"),
+        "WANTS_GPU": "yes" if gpu else "",
+        "GPU_FAILED": GPU_FAILED,
     }
     script = Path(__file__).with_name("jetson.sh").read_text()
     with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w", dereference=True) as opened:
@@ -78,14 +83,20 @@ class Remote:
         needed = f"ONNX Runtime needs 2.{JETPACK_4.glibc}"
         raise FlashError(f"{self.destination}: its C library is {found[0]}, and {needed}: install JetPack 4.6 or later")
 
-    def install(self, script: str) -> None:
-        """Copy the script, run it, and delete it. Raises FlashError; running it again is then safe."""
+    def install(self, script: str) -> int:
+        """Copy the script, run it, and delete it. Returns 0 or `GPU_FAILED`.
+
+        Raises FlashError; running it again is then safe.
+        """
         file = f"{REMOTE_FILE}-{secrets.token_hex(4)}"  # an interrupted run may still be about to delete its own
         remove = f"rm -f {file}"
         copy = f"rm -f {REMOTE_FILE}* && umask 077 && cat >{file} && [ $(wc -c <{file}) = {len(script.encode())} ]"
         self._require(self._run(f"{copy} || {{ {remove}; exit 1; }}", sent=script), "copying the installer")
         traps = f'trap "{remove}" EXIT; trap "exit 1" HUP INT TERM'
-        self._require(self._run(f"{traps}; sudo bash {file}", "-tt"), "the installer")
+        ran = self._run(f"{traps}; sudo bash {file}", "-tt")
+        if ran.returncode != GPU_FAILED:
+            self._require(ran, "the installer")
+        return ran.returncode
 
     def _run(
         self, command: str, *options: str, sent: str | None = None, stdout: int | None = None

@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Makes a Jetson a member of a bitfleet fleet. Written by bitfleet flash jetson; run it there as root.
 #
-# The packages follow the last line. Only the GPU's runtime is downloaded. Run it again to repair or upgrade.
+# The packages follow the last line. Only the GPU's libraries are downloaded. Run it again to repair or upgrade.
 set -euo pipefail
 umask 022
 
 BOOT_FILE='@BOOT_FILE@'
 RELEASE_KEY='@RELEASE_KEY@'
 CAMERA_SOURCE='@SOURCE@'
+WANTS_GPU='@WANTS_GPU@'
+GPU_FAILED='@GPU_FAILED@'
 SCRIPT=${BASH_SOURCE[0]:--}
 SETTINGS=/etc/bitfleet/edge.toml
 STATE=/var/lib/bitfleet-edge
@@ -15,6 +17,7 @@ UNITS=/etc/systemd/system
 PYTHON=/usr/lib/bitfleet-edge/python3
 STARTED=(bitfleet-sensors.socket bitfleet-waiting.path bitfleet-edge.service bitfleet-camera.service)
 GPU_LIBRARIES=(libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcurand.so.10 libcufft.so.12 libcudnn.so.9)
+L4T_OF_JETPACK_6=36
 L4T_OF_JETPACK_7=38
 NEEDED_MB=700
 
@@ -34,11 +37,13 @@ main() {
     systemctl enable --quiet "${STARTED[@]}"
     systemctl restart "${STARTED[@]}" || fail "the agent is installed, but has not started: journalctl -u bitfleet-edge says why"
     echo "bitfleet: installed; journalctl -fu bitfleet-edge shows what it does"
+    [ -z "$WANTS_GPU" ] || add_gpu_trainer
 }
 
 check_board() {
     [ "$(id -u)" = 0 ] || fail "run it as root: sudo bash $0"
     [ -r /etc/nv_tegra_release ] || fail "this is not a Jetson with JetPack: /etc/nv_tegra_release is missing"
+    release=$(sed -n 's/^# R\([0-9]*\).*/\1/p' /etc/nv_tegra_release)
     local free_mb
     free_mb=$(df --block-size=1M --output=avail /usr/lib | tail -n 1)
     ((free_mb >= NEEDED_MB)) || fail "the disk has $((free_mb)) MB free, and the installation needs $NEEDED_MB MB"
@@ -111,8 +116,7 @@ replace_environment() {
 
 # In the same version as the package's runtime for the CPU, which remains.
 add_gpu_runtime() {
-    local release version known library pip=("$PYTHON" -I -m pip --quiet --disable-pip-version-check)
-    release=$(sed -n 's/^# R\([0-9]*\).*/\1/p' /etc/nv_tegra_release)
+    local version known library pip=("$PYTHON" -I -m pip --quiet --disable-pip-version-check)
     ((release >= L4T_OF_JETPACK_7)) || return 0
     known=$(ldconfig -p)
     for library in "${GPU_LIBRARIES[@]}"; do
@@ -128,6 +132,20 @@ add_gpu_runtime() {
         "${pip[@]}" uninstall --yes onnxruntime-gpu
     fi
     echo "bitfleet: the GPU's runtime could not be installed; run this again to retry" >&2
+}
+
+# Last, so that the agent runs whatever happens here.
+add_gpu_trainer() {
+    if ((release < L4T_OF_JETPACK_6)); then
+        echo "bitfleet: this board trains on the CPU: --gpu needs JetPack 6 or later"
+        return
+    fi
+    local source=pypi status=0
+    ((release >= L4T_OF_JETPACK_7)) || source=conda-forge
+    "$PYTHON" -Im bitfleet.edge.system.install_gpu "$source" </dev/null || status=$GPU_FAILED
+    systemctl try-restart bitfleet-edge.service # it keeps its choice of trainer until then
+    ((status == 0)) || echo "bitfleet: the agent is installed, but setting up the GPU failed" >&2
+    return "$status"
 }
 
 # The agent imports the identity as it does from a card: settings to edge.toml, the token to its state.

@@ -18,6 +18,8 @@ from support.inputs.cards import jetson_packages
 from support.servers.programs import needs
 
 from bitfleet.edge.settings.config import read_config
+from bitfleet.edge.system.gpu import OWN_PYTHON
+from bitfleet.provisioning.flash.jetson import GPU_FAILED
 
 SERVER = """ListenAddress 127.0.0.1:{port}
 HostKey {folder}/key
@@ -47,6 +49,7 @@ STAND_INS = {
     "python3": f"""case "$*" in
 *tomllib*) exec {sys.executable} "$@" ;;
 *metadata*) echo 1.32.0 ;;
+*install_gpu*) exit ${{GPU_STATUS:-0}} ;;
 *" install "*) exit ${{PIP_STATUS:-0}} ;;
 *"import onnxruntime") exit ${{IMPORT_STATUS:-0}} ;;
 esac""",
@@ -154,6 +157,15 @@ def test_an_incomplete_copy_is_deleted_and_not_run(orin, who):
     assert not left_in_home(orin)
 
 
+@pytest.mark.processes
+def test_a_failure_of_the_gpu_alone_is_an_error_that_says_so(orin, who):
+    program(orin / "remote/sudo", f"exit {GPU_FAILED}")
+    said = flash("jetson", "orin", *who, "--gpu", expect=1)
+    assert "orin: ready" in said
+    assert "--gpu failed" in said
+    assert not left_in_home(orin)
+
+
 @pytest.fixture
 def root(tmp_path):
     """A Jetson's root folder. Its programs write their arguments to the file `log`."""
@@ -197,6 +209,37 @@ def test_from_jetpack_7_on_the_gpu_gets_a_runtime_if_that_can_work(install):
     assert "libcudnn.so.9 is missing: install nvidia-jetpack" in install(38, LIBRARIES=CUDA.rpartition(" ")[0])
     assert "could not be installed" in install(38, LIBRARIES=CUDA, PIP_STATUS="1")
     assert "uninstall --yes onnxruntime-gpu" in install(38, LIBRARIES=CUDA, IMPORT_STATUS="1")
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("release", "source"), [(36, "conda-forge"), (38, "pypi"), (39, "pypi")])
+def test_the_jetpack_decides_where_pytorch_comes_from(install, release, source):
+    before, _, after = install(release, "--gpu").partition(f"install_gpu {source}\n")
+    assert "systemctl restart" in before
+    assert "systemctl try-restart bitfleet-edge" in after
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("release", [32, 35])
+def test_jetpack_4_and_5_stay_on_the_cpu(install, release):
+    said = install(release, "--gpu")
+    assert "this board trains on the CPU" in said
+    assert "install_gpu" not in said
+
+
+@pytest.mark.processes
+def test_the_agent_runs_although_the_gpu_has_failed(install):
+    said = install(38, "--gpu", expect=GPU_FAILED, LIBRARIES=CUDA, PIP_STATUS="1", GPU_STATUS="1")
+    assert "systemctl restart" in said
+    assert "the agent is installed, but setting up the GPU failed" in said
+
+
+@pytest.mark.processes
+def test_a_run_without_the_option_leaves_pytorch_alone(install, root):
+    program(python := root / OWN_PYTHON.relative_to("/"), "")
+    program(root / "opt/bitfleet/pyvenv.cfg", "")
+    assert "install_gpu" not in install(38)
+    assert python.exists()
 
 
 @pytest.mark.processes
