@@ -79,6 +79,7 @@ MIN_CLASSIFIER_MEMORY_BYTES: Final = 192 * MEGABYTE
 """Agent and trainer together (`scripts/bench/light`), with a margin. The engine trains small networks in as little."""
 MIN_DISK_BYTES: Final = 256 * MEGABYTE
 TEGRA_RELEASE: Final = Path("/etc/nv_tegra_release")
+L4T_OF_JETPACK_6: Final = 36
 L4T_OF_JETPACK_7: Final = 38
 JETSON_PYTHON: Final = "/usr/lib/bitfleet-jetson"
 _SYSTEMD_FOLDER: Final = Path("/run/systemd/system")
@@ -341,15 +342,21 @@ def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
     is_jetsons = sys.prefix == JETSON_PYTHON
     if ("BITFLEET_LAUNCHER" in os.environ and not is_jetsons) or is_container_image():
         return "cards, the Debian package and containers cannot use PyTorch: remove the setting"
-    if for_cuda and _is_before_jetpack_7():
-        return "this JetPack has no PyTorch with CUDA for our Python: build it from source, or remove the setting"
+    if for_cuda and _is_l4t_before(L4T_OF_JETPACK_6):
+        return "before JetPack 6, a Jetson trains only on the CPU: remove the setting"
+    if for_cuda and (is_jetsons or _is_before_jetpack_7()):
+        return f"run '{spell('flash jetson')}' with --gpu on the aggregator"
     install = "sudo /opt/bitfleet/bin/pip install" if is_jetsons else install_command()
     return f"restart the agent after running: {install} --upgrade {quote(requirement)}"
 
 
 def _is_before_jetpack_7() -> bool:
+    return _is_l4t_before(L4T_OF_JETPACK_7)
+
+
+def _is_l4t_before(major: int) -> bool:
     release = re.match(r"# R(\d+)", read_optional(TEGRA_RELEASE))
-    return release is not None and int(release[1]) < L4T_OF_JETPACK_7
+    return release is not None and int(release[1]) < major
 
 
 def check_runtime() -> Finding:

@@ -54,7 +54,7 @@ class Processor:
 
 _ARMV8: Final = Range((2, 6), (2, 10), "from 2.10 on, its builds use instructions that this processor does not have")
 _ARMV82: Final = Range((2, 6), (2, 11), "from 2.11 on, its wheels need gigabytes of CUDA libraries")
-_NVIDIA: Final = Range((2, 6), (3, 0), "NVIDIA's own builds support the board's GPU; pip's do not")
+_ORIN: Final = Range((2, 15), (3, 0), "pip's builds run on this GPU only from 2.15 on, with JetPack 7")
 _OTHER: Final = Range((2, 6), (3, 0), "the trainer needs 2.6")
 
 OTHER: Final = Processor("another processor", "PCs and servers", _OTHER)
@@ -63,8 +63,8 @@ PROCESSORS: Final = {
     (0x41, 0xD07): Processor("Cortex-A57", "Jetson Nano, TX2", _ARMV8),
     (0x41, 0xD08): Processor("Cortex-A72", "Raspberry Pi 4", _ARMV8),
     (0x41, 0xD0B): Processor("Cortex-A76", "Raspberry Pi 5", _ARMV82),
-    (0x41, 0xD42): Processor("Cortex-A78AE", "Jetson Orin", _NVIDIA),
-    (0x4E, 0x004): Processor("Carmel", "Jetson Xavier", _NVIDIA),
+    (0x41, 0xD42): Processor("Cortex-A78AE", "Jetson Orin", _ORIN),
+    (0x4E, 0x004): Processor("Carmel", "Jetson Xavier", _ARMV82),
 }
 """Keyed by CPU implementer and part number."""
 

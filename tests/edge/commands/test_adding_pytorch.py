@@ -14,8 +14,11 @@ from bitfleet.edge.commands.doctor import how_to_add_pytorch
     [
         ("/home/a/venv", "", ": pip install --upgrade 'torch>=2'"),
         ("/home/a/.local/pipx/venvs/bitfleet", "", ": pipx runpip bitfleet install --upgrade 'torch>=2'"),
-        ("/usr/lib/bitfleet-jetson", "# R38 (release)", ": sudo /opt/bitfleet/bin/pip install --upgrade 'torch>=2'"),
-        ("/usr/lib/bitfleet-jetson", "# R36 (release)", "build it from source"),
+        ("/home/a/venv", "# R38 (release)", ": pip install --upgrade 'torch>=2'"),
+        ("/home/a/venv", "# R36 (release)", "flash jetson' with --gpu"),
+        ("/usr/lib/bitfleet-jetson", "# R38 (release)", "flash jetson' with --gpu"),
+        ("/usr/lib/bitfleet-jetson", "# R36 (release)", "flash jetson' with --gpu"),
+        ("/usr/lib/bitfleet-jetson", "# R35 (release)", "trains only on the CPU"),
     ],
 )
 def test_the_line_fits_the_installation(tmp_path: Path, monkeypatch, prefix: str, release: str, advice: str) -> None:
@@ -25,3 +28,8 @@ def test_the_line_fits_the_installation(tmp_path: Path, monkeypatch, prefix: str
     assert advice in how_to_add_pytorch("torch>=2", for_cuda=True)
     monkeypatch.setenv("BITFLEET_LAUNCHER", "/usr/lib/bitfleet-edge/launch")
     assert (advice if "jetson" in prefix else "cannot use PyTorch") in how_to_add_pytorch("torch>=2", for_cuda=True)
+
+
+def test_a_jetson_adds_pytorch_for_its_cpu_with_its_own_pip(monkeypatch) -> None:
+    monkeypatch.setattr(sys, "prefix", "/usr/lib/bitfleet-jetson")
+    assert ": sudo /opt/bitfleet/bin/pip install --upgrade torch" in how_to_add_pytorch("torch", for_cuda=False)

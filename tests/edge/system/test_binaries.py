@@ -26,9 +26,10 @@ def test_a_processor_is_identified_by_its_numbers(tmp_path: Path):
         ((0x41, 0xD03), ["2.6.0+debian", "2.9.1"], ["2.10.0", "2.13.0", "not installed"]),
         ((0x41, 0xD08), ["2.6.0+debian", "2.9.1+cpu"], ["2.10.0", "2.5.1"]),
         ((0x41, 0xD0B), ["2.10.0"], ["2.11.0"]),
+        ((0x41, 0xD42), ["2.15.0", "2.16.0+cu132"], ["2.6.0", "2.14.1"]),
     ],
 )
-def test_builds_of_torch_that_end_with_an_illegal_instruction_are_out_of_range(
+def test_builds_of_torch_that_do_not_suit_a_board_are_out_of_range(
     core: tuple[int, int], runs: list[str], dies: list[str]
 ):
     wanted = PROCESSORS[core].torch
