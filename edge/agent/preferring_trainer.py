@@ -14,7 +14,7 @@ import psutil
 from bitfleet.common.memory import usable_memory_bytes
 from bitfleet.edge.agent.preference import Preference, Trial
 from bitfleet.edge.measure.meters.base import Meter, ModelledMeter
-from bitfleet.edge.measure.meters.power import FEWEST_READINGS, Power, idle_power, load_of, power_of, seconds_for, watch
+from bitfleet.edge.measure.meters.power import FEWEST_READINGS, Power, load_of, power_of, seconds_for, watch
 from bitfleet.edge.settings.config import PYTORCH, TORCH_DEVICES
 from bitfleet.edge.training.process import FeaturesRequest, Trainer, TrainingRequest
 from bitfleet.edge.training.task import Pace, Progress, TrainerError
@@ -78,7 +78,7 @@ class PreferringTrainer(Trainer):
         preference = self.preference
         request = replace(request, torch_device=TORCH_DEVICES[preference.setting])
         if preference.setting != PYTORCH:
-            trial = preference.trial_of(request.task) or self.run_trial(request, options["timeout_s"])
+            trial = preference.trial_of(request.task) or self._run_trial(request, options["timeout_s"])
             self._require_wanted()
             steps = request.task.steps_for(self._samples())
             if not preference.chooses_gpu(trial, steps, must_start=not self.is_ready_for(request)):
@@ -104,32 +104,36 @@ class PreferringTrainer(Trainer):
         self._tell(problem)
         return result
 
-    def run_trial(self, request: TrainingRequest, timeout_s: float) -> Trial:
+    def _run_trial(self, request: TrainingRequest, timeout_s: float) -> Trial:
         """Check and time the request's `torch_device`. Raises TrainerError."""
         self._require_memory(request)
-        meter = self._meter
-        watch_s = seconds_for(meter.description, 2 * FEWEST_READINGS)
-        paused_s = self.paused_s
-        idle = idle_power(meter, watch_s, sleep=self._rest)
+        meter = self._meter.description
+        watch_s = seconds_for(meter, 2 * FEWEST_READINGS)
+        idle = self._power_during(watch_s)
         self._require_wanted()
         powers = dict[str, Power | None]()
         found = dict[str, Any]()
 
         def on_event(event: dict[str, Any]) -> None:
-            if event["event"] == "trial":
-                found.update(event)
+            if event["event"] == "steady":
+                powers[event["learner"]] = self._power_during(watch_s)
             else:
-                _, samples_mw = watch(meter, partial(self._rest, watch_s))
-                powers[event["learner"]] = power_of(meter.description, samples_mw)
+                found.update(event)
 
         super().run(replace(request, trial_s=watch_s + TRIAL_S), lambda _: None, timeout_s=timeout_s, on_event=on_event)
         trial = Trial(found["start_s"], Pace(**found["tried"]), Pace(**found["usual"]))
-        gpu, cpu = (load_of(meter.description, idle, powers[name]) for name in ("tried", "usual"))
-        if gpu.is_usable and cpu.is_usable and self.paused_s == paused_s:  # in a pause, the meter sees other work
+        gpu, cpu = (load_of(meter, idle, powers[name]) for name in ("tried", "usual"))
+        if gpu.is_usable and cpu.is_usable:
             trial = replace(trial, gpu_mw=gpu.mw, cpu_mw=cpu.mw)
             self.timesheet.add_energy(Use.TRAINING, trial.unmodelled_mw * watch_s)
         self.preference.note_trial(request.task, trial)
         return trial
+
+    def _power_during(self, seconds: float) -> Power | None:
+        """Return None without a meter, and after a pause, in which the meter has seen other work."""
+        paused_s = self.paused_s
+        _, samples_mw = watch(self._meter, partial(self._was_stopped.wait, seconds))
+        return power_of(self._meter.description, samples_mw) if self.paused_s == paused_s else None
 
     def _booking(self, mw: float, on_progress: Callable[[Progress], None]) -> Callable[[Progress], None]:
         """Add this power to the device's account from the first step on, which otherwise knows only processor time."""
@@ -150,9 +154,6 @@ class PreferringTrainer(Trainer):
             if available_bytes < GPU_PROCESS_BYTES:
                 needed = f"PyTorch with CUDA needs {GPU_PROCESS_BYTES // _MEGABYTE} MB of memory"
                 raise TrainerError(f"{needed}, and {available_bytes // _MEGABYTE} MB are available")
-
-    def _rest(self, for_s: float) -> None:
-        self._was_stopped.wait(for_s)
 
     def _require_wanted(self) -> None:
         if self._was_stopped.is_set():

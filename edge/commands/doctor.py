@@ -330,9 +330,7 @@ def _check_chosen_trainer(config: Config) -> Finding:
     if last.outcome is Outcome.COSTS_MORE:
         return passed(f"the CPU did the last training, which cost less there: {last.costs}")
     if last.outcome is Outcome.ON_BUDGET:
-        remedy = (
-            "a budget needs a meter that measures the GPU's power" if for_cuda else "remove the budget or the setting"
-        )
+        remedy = "add a meter that covers the GPU" if for_cuda else "remove the budget or the setting"
         return warning(f"{tried} does not train, because the device has a budget", remedy)
     return passed(f"{tried} did the last training")
 

@@ -104,8 +104,8 @@ def local_time(now_s: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now_s))
 
 
-_NVIDIA_FILES: Final = ("etc/nv_tegra_release", "dev/nvgpu", "dev/nvhost-gpu", "dev/nvidia0")
-"""JetPack's release file, the devices of a Jetson's own GPU, and the first device of any other."""
+_NVIDIA_FILES: Final = ("etc/nv_tegra_release", "dev/nvgpu", "dev/nvhost-gpu", "dev/nvidia0", "dev/nvidiactl")
+"""JetPack's release file, the devices of a Jetson's own GPU, and those of any other. A container may lack the first."""
 
 
 def has_nvidia_gpu(root: Path = Path("/")) -> bool:

@@ -1,12 +1,12 @@
 """Finds the PyTorch that may train on this machine's GPU, without importing it."""
 
 import os
+import runpy
 import sys
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from bitfleet.common.installation import installed_version
 from bitfleet.edge.system.board import has_nvidia_gpu
 
 OWN_PYTHON: Final = Path("/opt/bitfleet-gpu/pytorch/bin/python")
@@ -22,4 +22,12 @@ def has_gpu_pytorch() -> bool:
     """Whether a GPU is worth a trial. Only a real step shows whether PyTorch has code for it."""
     if not has_nvidia_gpu() or os.environ.get("CUDA_VISIBLE_DEVICES") in {"", "-1"}:
         return False
-    return OWN_PYTHON.exists() or (find_spec("torch") is not None and "+cpu" not in installed_version("torch"))
+    return OWN_PYTHON.exists() or _is_built_for_cuda()
+
+
+def _is_built_for_cuda() -> bool:
+    """The version's number does not tell: many builds for the CPU lack the suffix `+cpu`."""
+    spec = find_spec("torch")
+    if spec is None or spec.origin is None:
+        return False
+    return bool(runpy.run_path(str(Path(spec.origin).with_name("version.py"))).get("cuda"))

@@ -388,7 +388,10 @@ class Trainer:
             nice = 0 if os.environ.get(_NORMAL_PRIORITY) else limits.nice
             options = {"memory-bytes": limits.memory_bytes, "nice": nice}
             python = gpu_python() if _torch_device(request) == "cuda" else sys.executable
-            self._child = TrainerChild(request.module, options, python)
+            try:
+                self._child = TrainerChild(request.module, options, python)
+            except OSError as error:
+                raise TrainerError(f"the trainer cannot be started: {error}") from error
             self._module = request.module
         return self._child
 

@@ -80,7 +80,7 @@ def step_of(
     Raises ProtocolError or TrainerError.
     """
     work = work_on_noise(TrainingTask(architecture, precision, 1, batch, LEARNING_RATE, 0), batch)
-    return partial(learner_for(work.task, work.base).step, work.dataset.pictures_NCHW, work.dataset.labels_N)
+    return partial(learner_for(work.task, dict(work.base)).step, work.dataset.pictures_NCHW, work.dataset.labels_N)
 
 
 def _gpu_step_of(device: str, architecture: str, precision: str, batch: int) -> Callable[[], object]:

@@ -32,7 +32,7 @@ from bitfleet.edge.training.task import (
     opened_work,
     serve,
 )
-from bitfleet.edge.training.trial import check_agreement, pace_of
+from bitfleet.edge.training.trial import LearnerFor, check_agreement, pace_of
 
 SPARED_BYTES: Final = 512 << 20
 """What a GPU that shares the board's memory, as a Jetson's does, must leave to other programs."""
@@ -78,7 +78,7 @@ def train(work: Work, progress: Callable[[Progress], None], *, device: str) -> T
 
 def _trial(work: Work, device: str, for_s: float, send: Send) -> dict[str, Any]:
     check_task(work.task, work.dataset)
-    learners = {"tried": partial(learner_on, device), "usual": usual_learner}
+    learners: dict[str, LearnerFor] = {"tried": partial(learner_on, device), "usual": usual_learner}
     check_agreement(work, *learners.values())
     return {
         name: asdict(pace_of(work, learner_for, for_s, partial(send, {"event": "steady", "learner": name})))

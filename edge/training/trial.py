@@ -23,13 +23,14 @@ from bitfleet.protocol.model.method import DEFAULT_METHOD, Method, trained_part
 from bitfleet.protocol.model.precision import FP32, Float32, Precision, parse_several
 
 STEPS: Final = 6
-MOST_LOSS_ERROR: Final = 0.1
+MOST_LOSS_ERROR: Final = 0.2
+"""Correct learners differ by up to 0.1 at four bits."""
 MOST_LENGTH_ERROR: Final = 0.2
 LEAST_COSINE: Final = 0.5
-"""Correct updates of pretrained networks reach 0.7 and more. The engine agrees no better with itself if a few weights
+"""Correct updates of pretrained networks reach 0.63 to 0.97. The engine agrees no better with itself if a few weights
 differ in their last bit."""
-SCRATCH_RATE: Final = 0.001
-"""Higher rates drive two correct learners apart within a few steps."""
+RATE_SHARE: Final = 0.01
+"""At the full learning rate, two correct learners drift apart within a few steps."""
 WARM_UP_STEPS: Final = 2
 """A GPU runs one step plainly, and captures the next."""
 
@@ -87,12 +88,12 @@ def _comparable(work: Work) -> Work:
     With batch statistics, a changed code spreads until two updates have nothing in common. Such a task is compared on
     new weights, with float activations.
     """
-    task = replace(work.task, augment=False)
+    task = replace(work.task, augment=False, learning_rate=RATE_SHARE * work.task.learning_rate)
     method = Method.parse(task.method)
     if method.stored:
         return replace(work, task=replace(task, method=task.method.replace("apqn", DEFAULT_METHOD)))
     precision = Precision(parse_several(task.precision)[0].weight_bits, FP32.activation_bits)
-    task = replace(task, precision=str(precision), method=DEFAULT_METHOD, learning_rate=SCRATCH_RATE, rungs=())
+    task = replace(task, precision=str(precision), method=DEFAULT_METHOD, rungs=())
     return replace(work, task=task, base=initial_tensors(networks.parse(task.architecture), precision, 0))
 
 

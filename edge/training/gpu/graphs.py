@@ -105,12 +105,13 @@ class Replaying:
 @cache
 def _streams() -> list[torch.cuda.Stream]:
     """The libraries keep memory for each stream that they have seen, so all tasks use the same ones."""
-    return [torch.cuda.Stream() for _ in range(1 + BRANCHES)]
+    return [torch.cuda.Stream() for _ in range(1 + BRANCHES)]  # type: ignore[no-untyped-call]
 
 
 def _copied_to_host(result: Tensor) -> Pending:
+    """Waiting for a blocking event sleeps, and does not keep a core busy."""
     copy = result.to("cpu", non_blocking=True)
-    copied = torch.cuda.Event(blocking=True)  # waiting sleeps, and does not keep a core busy
+    copied = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
     copied.record()
 
     def wait() -> Tensor:

@@ -203,6 +203,7 @@ TROUBLES = {
     Kind.ERROR: {"error": "model version 3 not installed: it refuses the model", "error_at": 900.0},
     Kind.VANISHED_CLASS: {"faults": [Fault("classes", "'fox' in /data")]},
     Kind.NO_PICTURES: {"faults": [Fault("pictures", "no file is a picture")]},
+    Kind.TRAINER_FAILED: {"faults": [Fault("trainer", "the GPU failed: out of memory")]},
     Kind.METER: {"faults": [Fault("meter", "hwmon:ina226: 0 channels")]},
     Kind.QUESTION: {"note": "waits for you: which class of the fleet is 'misc'?"},
     Kind.CLOCK: {"clock_ahead_s": -7300.0},

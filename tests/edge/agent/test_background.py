@@ -19,10 +19,11 @@ from support.commands.edge_support import DEVICE, NETWORK, PICTURES, TOPICS, Scr
 from support.servers.mqtt_client import eventually
 
 from bitfleet.datasets.load import open_source
+from bitfleet.edge.agent import preference
 from bitfleet.edge.agent.offers import FULL_DISK_RETRY_S
 from bitfleet.edge.agent.training_tasks import FEATURES_RETRY_S
 from bitfleet.edge.commands.codecs import last_update, measure
-from bitfleet.edge.settings.config import Config
+from bitfleet.edge.settings.config import TORCH_DEVICES, Config
 from bitfleet.edge.storage.journal import read_record
 from bitfleet.edge.system.account import Account
 from bitfleet.export.check import export_model
@@ -464,3 +465,19 @@ def test_a_full_disk_is_checked_again_soon(scene: Scene, monkeypatch: pytest.Mon
             assert (declined.reason, declined.retry_after_s) == (DeclineReason.NO_SPACE, FULL_DISK_RETRY_S)
         scene.train("roomy")
         assert scene.accept("roomy").samples
+
+
+def test_a_gpu_that_fails_is_reported_until_it_trains_again(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preference, "has_gpu_pytorch", lambda: True)
+    monkeypatch.setattr(preference, "RETRY_S", 0.0)
+    with scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth, lambda birth: birth.samples)
+        scene.train("first")
+        failed = scene.aggregator.wait_for(Birth, lambda birth: birth.faults)
+        scene.accept("first")
+        assert [fault.part for fault in failed.faults] == ["trainer"]
+        assert "finds no CUDA device" in failed.faults[0].reason
+        monkeypatch.setitem(TORCH_DEVICES, "auto", "cpu")
+        scene.train("second")
+        scene.aggregator.wait_for(Birth, lambda birth: not birth.faults)
+        scene.accept("second")

@@ -205,6 +205,13 @@ def test_entries_wait_in_memory_while_the_file_cannot_be_written(tmp_path: Path)
     assert (account.problem, account.totals().answers_mj) == ("", 2.0)
 
 
+def test_a_gpus_energy_is_booked_once(board: Board) -> None:
+    with ProcessAccount(board.process(), Timesheet()) as process:
+        process.timesheet.add_energy(Use.TRAINING, 5000.0)
+        process.settle()
+    assert board.process().totals().training_mj == 5000.0
+
+
 @pytest.mark.processes
 def test_a_process_counts_its_children_whether_they_run_or_have_ended(board: Board) -> None:
     work = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\ninput()"

@@ -18,7 +18,7 @@ from bitfleet.edge.training.engine.trainer import EngineLearner
 from bitfleet.edge.training.reference import optimizer
 from bitfleet.edge.training.reference.trainer import TorchLearner
 from bitfleet.edge.training.task import TrainerError, TrainingTask, Work
-from bitfleet.edge.training.torch_trainer import agreement, check_agreement
+from bitfleet.edge.training.trial import agreement, check_agreement
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.method import Method, trained_part
@@ -78,8 +78,11 @@ def quantized(digits: Dataset) -> Work:
     return replace(work, task=replace(work.task, calibrate_steps=True))
 
 
+ON_THE_CPU = partial(torch_trainer.learner_on, "cpu")
+
+
 def test_quantized_fine_tuning_passes_the_check(quantized: Work) -> None:
-    found = agreement(quantized, partial(TorchLearner, quantized.task, quantized.base))
+    found = agreement(quantized, ON_THE_CPU, torch_trainer.usual_learner)
     assert found.is_close, found
     assert found.cosine > 0.8
 
@@ -92,8 +95,17 @@ def test_quantized_fine_tuning_passes_the_check(quantized: Work) -> None:
 def test_a_wrong_update_fails_the_check(quantized: Work, monkeypatch: pytest.MonkeyPatch, spoil: Callable) -> None:
     direction = optimizer.Adam._directions
     monkeypatch.setattr(optimizer.Adam, "_directions", lambda *arguments: tuple(map(spoil, direction(*arguments))))
-    with pytest.raises(TrainerError, match="6 steps differ from the engine's"):
-        torch_trainer._train(quantized, lambda _: None, device="cpu", compares=True)
+    with pytest.raises(TrainerError, match="6 steps differ from the CPU's"):
+        check_agreement(quantized, ON_THE_CPU, torch_trainer.usual_learner)
+
+
+def test_wrong_gradients_from_scratch_fail_the_check(quantized: Work, monkeypatch: pytest.MonkeyPatch) -> None:
+    work = replace(quantized, task=replace(quantized.task, method="oqfl", learning_rate=0.05))
+    check_agreement(work, ON_THE_CPU, torch_trainer.usual_learner)
+    sgd = optimizer.sgd
+    monkeypatch.setattr(optimizer, "sgd", lambda x, slopes, *a, **k: sgd(x, [s.flip(0) for s in slopes], *a, **k))
+    with pytest.raises(TrainerError, match="at a cosine of"):
+        check_agreement(work, ON_THE_CPU, torch_trainer.usual_learner)
 
 
 def test_a_wrong_loss_fails_the_check(quantized: Work) -> None:
@@ -103,7 +115,7 @@ def test_a_wrong_loss_fails_the_check(quantized: Work) -> None:
             return replace(score, loss_sum=1.3 * score.loss_sum)
 
     with pytest.raises(TrainerError, match=r"the loss by \d\d%"):
-        check_agreement(quantized, partial(Misreporting, quantized.task, quantized.base))
+        check_agreement(quantized, lambda work: Misreporting(work.task, work.base), torch_trainer.usual_learner)
 
 
 def test_a_last_step_that_spoils_the_weights_is_an_error(quantized: Work, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,7 +123,7 @@ def test_a_last_step_that_spoils_the_weights_is_an_error(quantized: Work, monkey
     monkeypatch.setattr(optimizer, "_filter_means", lambda x: x * torch.nan)
     work = replace(quantized, task=replace(quantized.task, most_steps=1))
     with pytest.raises(TrainerError, match="is not finite"):
-        torch_trainer._train(work, lambda _: None, device="cpu", compares=False)
+        torch_trainer.train(work, lambda _: None, device="cpu")
 
 
 class LikeCuda(TorchDispatchMode):
