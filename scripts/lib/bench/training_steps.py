@@ -107,7 +107,7 @@ def _step_of(architecture: Architecture, batch: int, row: Row) -> Step:
     if maker == "inference":
         return _inference(architecture, Precision.parse(precision))
     if maker not in {"engine", "torch"}:
-        return _plain(_Plain(architecture, _Floating() if row.name == BASELINE else _brevitas()), tunes=tunes)
+        return _plain(Plain(architecture, Floating() if row.name == BASELINE else _brevitas()), tunes=tunes)
     task = TrainingTask(
         architecture.spec, precision, 1, batch, TUNING_RATE if tunes else LEARNING_RATE, 0, method=row.method
     )
@@ -122,7 +122,7 @@ def _inference(architecture: Architecture, precision: Precision) -> Step:
     return lambda pictures, _: [session.run([LOGITS], {PICTURES: picture[None]}) for picture in pictures.numpy()]
 
 
-def _plain(network: "_Plain", *, tunes: bool) -> Step:
+def _plain(network: "Plain", *, tunes: bool) -> Step:
     """Fine-tuning keeps the stored moments and the first and last layer, and uses Adam."""
     network = network.to(memory_format=torch.channels_last).train(not tunes)  # type: ignore[call-overload]
     optimizer: torch.optim.Optimizer
@@ -141,11 +141,11 @@ def _plain(network: "_Plain", *, tunes: bool) -> Step:
     return step
 
 
-class _Floating:
+class Floating:
     """Modules at full precision."""
 
     def convolution(self, layer: Layer) -> nn.Module:
-        return nn.Conv2d(*_sizes(layer), groups=layer.groups, bias=False)
+        return nn.Conv2d(*sizes_of(layer), groups=layer.groups, bias=False)
 
     def linear(self, layer: Layer) -> nn.Module:
         return nn.Linear(layer.in_shape[0], layer.out_shape[0])
@@ -157,7 +157,7 @@ class _Floating:
         return nn.Identity()
 
 
-def _brevitas() -> "_Floating":
+def _brevitas() -> "Floating":
     """Modules at W8A8: learned activation steps, weight steps per channel, as in brevitas' ResNet examples."""
     from brevitas import nn as quantized  # noqa: PLC0415 (load it only in its own process)
     from brevitas.quant import (  # noqa: PLC0415
@@ -166,9 +166,9 @@ def _brevitas() -> "_Floating":
         Uint8ActPerTensorFloat,
     )
 
-    class _Quantized(_Floating):
+    class _Quantized(Floating):
         def convolution(self, layer: Layer) -> nn.Module:
-            return quantized.QuantConv2d(*_sizes(layer), bias=False, weight_quant=Int8WeightPerChannelFloat)
+            return quantized.QuantConv2d(*sizes_of(layer), bias=False, weight_quant=Int8WeightPerChannelFloat)
 
         def linear(self, layer: Layer) -> nn.Module:
             sizes = (layer.in_shape[0], layer.out_shape[0])
@@ -183,10 +183,10 @@ def _brevitas() -> "_Floating":
     return _Quantized()
 
 
-class _Plain(nn.Module):
+class Plain(nn.Module):
     """An architecture built from `torch.nn` modules."""
 
-    def __init__(self, architecture: Architecture, maker: _Floating) -> None:
+    def __init__(self, architecture: Architecture, maker: Floating) -> None:
         super().__init__()
         self._rows = architecture.at(Precision(8, 8)).layers
         self._parts = nn.ModuleDict()
@@ -226,7 +226,7 @@ class _Plain(nn.Module):
         return outputs[self._rows[-1].name]
 
 
-def _sizes(layer: Layer) -> tuple[int, int, int, int, int]:
+def sizes_of(layer: Layer) -> tuple[int, int, int, int, int]:
     return layer.in_shape[0], layer.out_shape[0], layer.kernel, 1 if _skips(layer) else layer.stride, layer.padding
 
 

@@ -1,29 +1,28 @@
-"""Compare a real fleet in which one of three agents trains with PyTorch with one in which all use the engine.
-
-    scripts/bench/trainers --data SETS/meters --seeds 3    about six minutes a seed
-    scripts/bench/trainers --data SETS/meters --trainer cuda
+"""Part of `scripts/bench/gpu`: a real fleet in which one of three agents trains on the GPU, and one with three engines.
 
 Both fleets of a seed have the same pictures, and talk over MQTT. One training serves eight and four bits at 96 pixels.
-The spread of an accuracy is the range of the seeds, and that of a difference is its 95 % confidence interval.
+The spread of an accuracy is the range of the runs, and that of a difference is its 95 % confidence interval.
 """
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass
+from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
 from evidence import Figure, averaged
 
-from bench.harness import console, finish, options, scratch
+from bench.harness import console
 from bench.learning_figures import paired
 from bench.learning_pictures import photographs_of, score
 from bench.learning_runs import Run
 from bitfleet.aggregator.jobs.pretrained.network import resized_network
 from bitfleet.aggregator.storage.tables import RoundCode
-from bitfleet.edge.settings.config import ENGINE, TORCH_DEVICES, read_config
-from bitfleet.edge.training.preference import Outcome, last_choice
+from bitfleet.edge.agent.preference import Outcome, last_choice
+from bitfleet.edge.settings.config import ENGINE, read_config
 from bitfleet.model import Model
 from bitfleet.simulation.local.photo_fleet import TRAINING_S, Json, PhotoFleet
 
@@ -42,20 +41,27 @@ class Accuracies:
     after: dict[str, float]
 
 
-def main() -> None:
-    parser = options(__doc__, quick="the shortest training")
-    parser.add_argument("--data", type=Path, required=True, metavar="FOLDER", help="a set of pictures")
-    parser.add_argument("--seeds", type=int, default=1, metavar="N", help="pairs of fleets (1)")
-    parser.add_argument("--trainer", choices=TORCH_DEVICES, default="pytorch", help="of the first agent (pytorch)")
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep each outcome here, and reuse those found")
-    arguments = parser.parse_args()
-    job = {"training_passes": QUICK_PASSES} if arguments.quick else {}
-    runs = [Run(arguments.data.resolve(), RUNGS, seed=seed, job=job) for seed in range(arguments.seeds)]
-    folder = arguments.keep or scratch()
-    engine = [_outcome_of(run, ENGINE, folder) for run in runs]
-    mixed = [_outcome_of(run, arguments.trainer, folder) for run in runs]
-    details = [{"engine": asdict(ours), "mixed": asdict(theirs)} for ours, theirs in zip(engine, mixed, strict=True)]
-    finish(arguments, _figures(engine, mixed), ("numpy", "onnxruntime", "torch"), runs=details)
+@dataclass(frozen=True)
+class Pair:
+    """The two fleets of a set and a seed."""
+
+    data: str
+    seed: int
+    engine: Accuracies
+    mixed: Accuracies
+
+    def as_json(self) -> object:
+        return asdict(self)
+
+
+def outcomes_of(sets: Sequence[Path], seeds: int, trainer: str, folder: Path, jobs: int, *, quick: bool) -> list[Pair]:
+    """Play all fleets that `folder` does not have yet. Those that need the GPU come first."""
+    job = {"training_passes": QUICK_PASSES} if quick else {}
+    runs = [Run(data.resolve(), RUNGS, seed=seed, job=job) for seed in range(seeds) for data in sets]
+    with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
+        mixed, engine = ([pool.submit(_outcome_of, run, each, folder) for run in runs] for each in (trainer, ENGINE))
+        outcomes = zip(runs, engine, mixed, strict=True)
+        return [Pair(run.data.name, run.seed, alone.result(), beside.result()) for run, alone, beside in outcomes]
 
 
 def _outcome_of(run: Run, trainer: str, folder: Path) -> Accuracies:
@@ -66,7 +72,7 @@ def _outcome_of(run: Run, trainer: str, folder: Path) -> Accuracies:
             file.write_text(json.dumps(asdict(_play(run, trainer, Path(name)))))
     outcome = Accuracies(**json.loads(file.read_text()))
     rungs = (f"{rung} {outcome.before[rung]:.1f} to {outcome.after[rung]:.1f} %" for rung in RUNGS)
-    console.print(f"seed {run.seed}, {trainer}: {', '.join(rungs)}")
+    console.print(f"{run.data.name}, seed {run.seed}, {trainer}: {', '.join(rungs)}")
     return outcome
 
 
@@ -116,13 +122,12 @@ def _require_everyone(fleet: PhotoFleet, trainer: str) -> None:
         raise SystemExit(f"PyTorch did not train: {choice}")
 
 
-def _figures(engine: Sequence[Accuracies], mixed: Sequence[Accuracies]) -> Iterator[Figure]:
-    def by_seed(outcomes: Sequence[Accuracies], rung: str) -> Mapping[str, float]:
-        return {f"seed {seed}:": each.after[rung] for seed, each in enumerate(outcomes)}
-
+def fleet_figures(pairs: Sequence[Pair]) -> Iterator[Figure]:
     for rung in RUNGS:
-        name = f"{rung}@{PIXELS}"
-        yield averaged(f"{name}.before", [each.before[rung] for each in engine], "%", note="before fine-tuning")
-        yield averaged(f"{name}.engine", [each.after[rung] for each in engine], "%", note="three engines")
-        yield averaged(f"{name}.mixed", [each.after[rung] for each in mixed], "%", note="PyTorch and two engines")
-        yield paired(f"{name}.difference", by_seed(mixed, rung), by_seed(engine, rung), "mixed minus engine")
+        name = f"fleet.{rung}@{PIXELS}"
+        engine = {f"{each.data} {each.seed}:": each.engine.after[rung] for each in pairs}
+        mixed = {f"{each.data} {each.seed}:": each.mixed.after[rung] for each in pairs}
+        yield averaged(f"{name}.before", [each.engine.before[rung] for each in pairs], "%", note="before fine-tuning")
+        yield averaged(f"{name}.engine", list(engine.values()), "%", note="three engines")
+        yield averaged(f"{name}.mixed", list(mixed.values()), "%", note="a GPU and two engines")
+        yield paired(f"{name}.difference", mixed, engine, "mixed minus engine")
