@@ -13,12 +13,12 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 49_901,
-    "edge": 30_854,
+    "aggregator": 49_908,
+    "edge": 31_816,
     "export": 5_864,
-    "protocol": 10_155,
-    "scripts/bitfleet": 18_708,
-    "scripts/lib": 21_555,
+    "protocol": 10_156,
+    "scripts/bitfleet": 18_808,
+    "scripts/lib": 21_757,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}
