@@ -212,9 +212,10 @@ WORDINGS: Final[Mapping[Kind, Wording]] = {
         severity=Severity.INFO,
     ),
     Kind.TRAINER_FAILED: Wording(
-        "cannot train with PyTorch",
-        "cannot train with PyTorch",
-        remedy='Nothing is lost, and the agent tries again later. To stop that, set trainer = "engine" on the device.',
+        "has a trainer that fails",
+        "have trainers that fail",
+        remedy=f"The agent tries again later. '{spell('doctor')}' on the device says more,"
+        ' and trainer = "engine" there ends the attempts.',
     ),
 }
 

@@ -24,7 +24,7 @@ TRIAL_S: Final = 0.5
 """How long a trial times each learner, unless a meter needs longer."""
 GPU_PROCESS_BYTES: Final = 2 << 30
 """The memory that must be available to start PyTorch with CUDA."""
-FAILED: Final = "failed, so the usual trainer took over"
+FAILED: Final = "failed, and the task was repeated without it"
 _MEGABYTE: Final = 1 << 20
 
 

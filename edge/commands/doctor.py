@@ -27,7 +27,7 @@ from bitfleet.edge.agent.agent_update import agent_info
 from bitfleet.edge.agent.backends import fault_of
 from bitfleet.edge.agent.classes import awaited, open_question
 from bitfleet.edge.agent.pictures import awaits_labels
-from bitfleet.edge.agent.preference import Outcome, last_choice, tries_pytorch
+from bitfleet.edge.agent.preference import LastChoice, Outcome, last_choice, tries_pytorch
 from bitfleet.edge.agent.slots import Launch, Slots
 from bitfleet.edge.camera import status
 from bitfleet.edge.commands.findings import Finding, failure, passed, warning
@@ -49,7 +49,7 @@ from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.measure.meters.base import MeterError
 from bitfleet.edge.measure.meters.choose import open_meter, watts_now
 from bitfleet.edge.settings.checks import ConfigError
-from bitfleet.edge.settings.config import AUTO, TORCH_DEVICES, Config
+from bitfleet.edge.settings.config import AUTO, PYTORCH, TORCH_DEVICES, Config
 from bitfleet.edge.settings.finding import installed_state
 from bitfleet.edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.journal import read_record
@@ -59,7 +59,7 @@ from bitfleet.edge.system.binaries import onnxruntime_builds, onnxruntime_versio
 from bitfleet.edge.system.board import has_nvidia_gpu, read_optional
 from bitfleet.edge.system.budget import budget_in_force
 from bitfleet.edge.system.first_boot import BOOT_FOLDERS, BootFile, find_boot_file
-from bitfleet.edge.system.gpu import has_gpu_pytorch
+from bitfleet.edge.system.gpu import NO_CUDA_BUILD, gpu_obstacle
 from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
 from bitfleet.edge.system.power import supply
 from bitfleet.edge.system.power.supply import off_watts, own_shortfall
@@ -85,8 +85,10 @@ JETSON_PYTHON: Final = "/usr/lib/bitfleet-jetson"
 _SYSTEMD_FOLDER: Final = Path("/run/systemd/system")
 """Exists if systemd has started this machine."""
 _CLASSES_ADVICE: Final = "start the agent and the aggregator, which accepts a new class or asks about it"
+_DRIVER_ADVICE: Final = "check that nvidia-smi shows the GPU, and that CUDA_VISIBLE_DEVICES does not hide it"
+_GPU_METER_ADVICE: Final = 'use a meter that covers the GPU: on a PC, meter = "nvml"'
 METER_ADVICE: Final = (
-    f"check its wiring or address, its power and permissions (groups i2c, video); {spell('meters')} lists the"
+    f"check its driver, wiring or address, its power and permissions (groups i2c, video); {spell('meters')} lists the"
     ' available meters; meter = "auto" uses the built-in one'
 )
 
@@ -299,6 +301,8 @@ def check_trainer(config: Config) -> Finding:
 
         instructions, per_ns = probe()
         detail = f"the engine with {instructions} kernels; a convolution makes {per_ns:.3g} products per nanosecond"
+        if config.trainer == AUTO and has_nvidia_gpu():
+            detail += f"; the GPU does not train, since {gpu_obstacle()}"
         if instructions == "portable":
             return warning(f"{detail}, which is the slow fallback", "in a virtual machine, enable AVX2 and FMA")
         return passed(detail)
@@ -318,19 +322,26 @@ def check_trainer(config: Config) -> Finding:
 def _check_chosen_trainer(config: Config) -> Finding:
     """Does PyTorch train, and if not, why? Only the agent tries it, because that may crash."""
     for_cuda = TORCH_DEVICES[config.trainer] == "cuda"
-    tried = "the GPU" if for_cuda else "PyTorch"
     advice = how_to_add_pytorch(f"torch{processor().torch}", for_cuda=for_cuda)
-    if find_spec("torch") is None and not (for_cuda and has_gpu_pytorch()):
-        return warning(f'trainer = "{config.trainer}" is not used: PyTorch is not installed', advice)
-    last = last_choice(config)
+    unused = f'trainer = "{config.trainer}" is not used'
+    if for_cuda and (obstacle := gpu_obstacle()):
+        remedy = f"uninstall any torch for the CPU, and {advice}" if obstacle == NO_CUDA_BUILD else _DRIVER_ADVICE
+        return warning(f"{unused}: {obstacle}", remedy)
+    if not for_cuda and find_spec("torch") is None:
+        return warning(f"{unused}: PyTorch is not installed", advice)
+    return _check_last_choice(last_choice(config), advice, for_cuda=for_cuda)
+
+
+def _check_last_choice(last: LastChoice | None, advice: str, *, for_cuda: bool) -> Finding:
+    tried = "the GPU" if for_cuda else "PyTorch"
     if last is None:
         return passed(f"the agent tries {tried} at its next training")
     if last.outcome is Outcome.FAILED:
-        return warning(f"{tried} does not train, because it failed: {last.problem}", advice)
+        return warning(f"{tried} does not train, because it failed: {last.problem}", f"if that recurs, {advice}")
     if last.outcome is Outcome.COSTS_MORE:
         return passed(f"the CPU did the last training, which cost less there: {last.costs}")
     if last.outcome is Outcome.ON_BUDGET:
-        remedy = "add a meter that covers the GPU" if for_cuda else "remove the budget or the setting"
+        remedy = _GPU_METER_ADVICE if for_cuda else "remove the budget or the setting"
         return warning(f"{tried} does not train, because the device has a budget", remedy)
     return passed(f"{tried} did the last training")
 
@@ -424,7 +435,7 @@ def check_gpu(config: Config) -> Finding:
 def check_memory(config: Config) -> Finding:
     available = min(psutil.virtual_memory().available, usable_memory_bytes())
     trains = config.data is not None
-    needs_torch = tries_pytorch(config.trainer) or (can_train() and not has_engine())
+    needs_torch = config.trainer == PYTORCH or (can_train() and not has_engine())
     training = MIN_TRAINING_MEMORY_BYTES if needs_torch else MIN_CLASSIFIER_MEMORY_BYTES
     needed = training if trains else MIN_INFERENCE_MEMORY_BYTES
     detail = f"{available // MEGABYTE} MB available, {needed // MEGABYTE} needed to {'train' if trains else 'infer'}"

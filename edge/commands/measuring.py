@@ -62,8 +62,9 @@ from bitfleet.edge.measure.trial import Trial
 from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.permissions import Access, require_access
+from bitfleet.edge.system.board import has_nvidia_gpu
 from bitfleet.edge.system.budget import above_idle_j
-from bitfleet.edge.system.gpu import has_gpu_pytorch
+from bitfleet.edge.system.gpu import gpu_obstacle, has_gpu_pytorch
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.day import Day, Part
 from bitfleet.protocol.errors import ProtocolError
@@ -283,8 +284,11 @@ def measured(
         others = _on_providers(subjects, settings, plan.threads, stack)
         document = run([*subjects, *others], opened.meter)
         steps = [subject.facts for subject in subjects if subject.facts.kind is Kind.TRAINING]
-        if not (steps and document.complete and has_gpu_pytorch()):
+        if not (steps and document.complete):
             return document
+        if not has_gpu_pytorch():
+            unused = (f"the GPU is not timed, since {gpu_obstacle()}",) if has_nvidia_gpu() else ()
+            return replace(document, gpu_problems=unused)
         with open_gpu_meter(settings.meter, opened.meter) as on_gpu:
             document = replace(document, gpu_problems=on_gpu.notes)
             return _with_gpu_steps(document, steps, partial(run, meter=on_gpu.meter))

@@ -11,6 +11,7 @@ from bitfleet.edge.system.board import has_nvidia_gpu
 
 OWN_PYTHON: Final = Path("/opt/bitfleet-gpu/pytorch/bin/python")
 """`flash jetson --gpu` installs it with PyTorch, for the trainer's process alone. It outlives updates of the agent."""
+NO_CUDA_BUILD: Final = "no PyTorch with CUDA is installed"
 
 
 def gpu_python() -> str:
@@ -20,9 +21,16 @@ def gpu_python() -> str:
 
 def has_gpu_pytorch() -> bool:
     """Whether a GPU is worth a trial. Only a real step shows whether PyTorch has code for it."""
-    if not has_nvidia_gpu() or os.environ.get("CUDA_VISIBLE_DEVICES") in {"", "-1"}:
-        return False
-    return OWN_PYTHON.exists() or _is_built_for_cuda()
+    return not gpu_obstacle()
+
+
+def gpu_obstacle() -> str:
+    """Say why no GPU can train here, or return an empty text."""
+    if not has_nvidia_gpu():
+        return "there is no NVIDIA GPU with a driver"
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in {"", "-1"}:
+        return "CUDA_VISIBLE_DEVICES hides the GPU"
+    return "" if OWN_PYTHON.exists() or _is_built_for_cuda() else NO_CUDA_BUILD
 
 
 def _is_built_for_cuda() -> bool:

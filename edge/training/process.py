@@ -69,6 +69,8 @@ NO_TRAINER: Final = (
 )
 _NORMAL_PRIORITY: Final = "_BITFLEET_NORMAL_PRIORITY"
 """The test suite and the demo set this variable. On a busy machine, a trainer of low priority would starve."""
+_OPENMP: Final = {"OMP_NUM_THREADS": "1", "OMP_WAIT_POLICY": "PASSIVE"}
+"""On busy cores, PyTorch's threads are ten times slower if they spin while they wait for each other."""
 _STOP_S: Final = 5.0
 """The child exits when its input closes. If it has not done so after this long, it is killed."""
 _QUIET_S: Final = 10.0
@@ -423,7 +425,7 @@ class TrainerChild:
             text=True,
             encoding="utf-8",
             errors="replace",
-            env={**os.environ, "PYTHONPATH": child_python_path(), "OMP_NUM_THREADS": "1"},
+            env={**os.environ, "PYTHONPATH": child_python_path(), **_OPENMP},
             # Ctrl-C in a terminal goes to the whole group; the agent decides when its trainer ends.
             start_new_session=True,
         )

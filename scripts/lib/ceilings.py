@@ -13,11 +13,11 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 49_908,
-    "edge": 31_816,
+    "aggregator": 49_909,
+    "edge": 31_835,
     "export": 5_864,
     "protocol": 10_156,
-    "scripts/bitfleet": 18_808,
+    "scripts/bitfleet": 18_811,
     "scripts/lib": 21_757,
 }
 _NOT_CODE: Final = frozenset(

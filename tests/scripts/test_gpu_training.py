@@ -81,4 +81,4 @@ def test_a_pretrained_simulation_trains_there(device, tmp_path) -> None:
 def test_after_a_failure_a_simulation_has_the_cpus_result_and_says_why(caplog) -> None:
     assert simulate_from_scratch().rounds == simulate_from_scratch(device="cpu").rounds
     (warning,) = (each.message for each in caplog.records if "GPU" in each.message)
-    assert warning.startswith("the GPU failed, so the usual trainer took over: torch ")
+    assert warning.startswith("the GPU failed, and the task was repeated without it: torch ")

@@ -298,7 +298,10 @@ def jetson(
     package: Packages = None,
     release_key: ReleaseKey = None,
     gpu: Annotated[
-        bool, typer.Option("--gpu", help="Also install PyTorch, to train on the GPU. Needs JetPack 6 or later.")
+        bool,
+        typer.Option(
+            "--gpu", help="Also install PyTorch, to train on the GPU. Needs JetPack 6 or later, internet and 12 GB."
+        ),
     ] = False,
     source: Annotated[str, typer.Option(help="Deprecated: use --package.")] = "",
     container: Annotated[str, typer.Option(help="Deprecated: the agent no longer runs in a container.")] = "",

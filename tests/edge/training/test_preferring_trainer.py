@@ -24,6 +24,7 @@ from bitfleet.edge.agent import birth, preferring_trainer
 from bitfleet.edge.agent.policy import Energy
 from bitfleet.edge.agent.preference import RETRY_S, Outcome, Preference, Trial, last_choice, tries_pytorch
 from bitfleet.edge.agent.preferring_trainer import PreferringTrainer
+from bitfleet.edge.commands import doctor
 from bitfleet.edge.commands.doctor import check_trainer
 from bitfleet.edge.commands.findings import Verdict
 from bitfleet.edge.measure.meters import power
@@ -111,6 +112,7 @@ def device_with(tmp_path: Path, digits: Dataset) -> Iterator[Callable[..., Devic
 
 @pytest.mark.processes
 def test_without_cuda_the_engine_trains_and_the_gpu_is_tried_again_later(device_with, monkeypatch) -> None:
+    monkeypatch.setattr(doctor, "gpu_obstacle", str)
     device = device_with("cuda")
     assert device.train() == "engine"
     assert not device.preference.admits()
@@ -223,6 +225,26 @@ def test_by_default_only_a_pytorch_with_cuda_is_tried(monkeypatch, tmp_path, cud
     assert tries_pytorch(parse_config({}).trainer) == tries
 
 
+@pytest.mark.parametrize(
+    ("setting", "has_gpu", "verdict", "cause"),
+    [
+        ("cuda", False, Verdict.WARN, "there is no NVIDIA GPU with a driver"),
+        ("cuda", True, Verdict.WARN, "no PyTorch with CUDA is installed"),
+        ("auto", True, Verdict.PASS, "the GPU does not train, since no PyTorch with CUDA is installed"),
+    ],
+)
+def test_doctor_names_what_is_missing_before_any_training(
+    monkeypatch, tmp_path, setting, has_gpu, verdict, cause
+) -> None:
+    for module in ("commands.doctor", "system.gpu"):
+        monkeypatch.setattr(f"bitfleet.edge.{module}.has_nvidia_gpu", lambda: has_gpu)
+    monkeypatch.setattr("bitfleet.edge.system.gpu._is_built_for_cuda", lambda: False)
+    monkeypatch.setattr("bitfleet.edge.training.engine.probe.probe", lambda: ("avx2", 1.0))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    found = check_trainer(parse_config({"state_dir": tmp_path, "trainer": setting}))
+    assert (found.verdict, found.detail.endswith(cause)) == (verdict, True)
+
+
 @pytest.mark.processes
 def test_pytorch_does_not_start_without_memory(device_with, monkeypatch) -> None:
     monkeypatch.setattr(preferring_trainer, "usable_memory_bytes", lambda: 900 << 20)
@@ -321,7 +343,8 @@ def test_the_engine_takes_over_if_no_step_ends(device_with, monkeypatch) -> None
 
 
 @pytest.mark.processes
-def test_a_budget_keeps_the_engine_if_no_meter_covers_the_gpu(device_with) -> None:
+def test_a_budget_keeps_the_engine_if_no_meter_covers_the_gpu(device_with, monkeypatch) -> None:
+    monkeypatch.setattr(doctor, "gpu_obstacle", str)
     device = device_with("cuda")
     device.has_budget = True
     assert device.train() == "engine"
