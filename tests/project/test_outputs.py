@@ -49,6 +49,7 @@ NO_OUTPUTS = {
     "scripts/bitfleet/simulation/samples.py:write": "the demo's input",
     "scripts/bitfleet/simulation/samples.py:write_folders": "the demo's input",
     "scripts/bitfleet/simulation/checkpoint.py:keep": "a simulated device's state",
+    "scripts/bitfleet/simulation/device.py:_train_preferring_gpu": "a temporary folder",
     "scripts/bitfleet/simulation/pretrained.py:_answer": "a simulated device's state",
     "scripts/bitfleet/simulation/pretrained.py:_own_accuracy": "a simulated device's state",
     "scripts/bitfleet/simulation/pretrained.py:_restore_device": "a simulated device's state",

@@ -300,7 +300,7 @@ def jetson(
     gpu: Annotated[
         bool,
         typer.Option(
-            "--gpu", help="Also install PyTorch, to train on the GPU. Needs JetPack 6 or later, internet and 12 GB."
+            "--gpu", help="Install PyTorch to train on the GPU. Needs JetPack 6 or later, internet and 12 GB."
         ),
     ] = False,
     source: Annotated[str, typer.Option(help="Deprecated: use --package.")] = "",

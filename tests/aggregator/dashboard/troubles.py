@@ -25,6 +25,7 @@ FAULTS = {
     "no-pictures": Fault("pictures", "none of 6 files is a readable picture; the first: IMG_0412.jpg"),
     "no-fox": Fault("classes", "'fox' in /home/pi/pictures"),
     "no-meter": Fault("meter", "hwmon:ina226 has no channels"),
+    "no-gpu": Fault("trainer", "the GPU failed, and the task was repeated without it: out of memory"),
     "sleepless": Fault("sleep", "this board cannot switch itself off"),
 }
 ERRORS = {
