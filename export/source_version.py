@@ -20,7 +20,7 @@ ARCHIVED: Final = "$Format:%ct %(describe:tags,match=v[0-9]*)$"
 """`git archive` fills this in."""
 PREVIEWS: Final = "0.1.0"
 """The version of every commit before the first release."""
-INSTALLED: Final = ("aggregator", "edge", "export", "protocol", "scripts/bitfleet", "pyproject.toml")
+INSTALLED: Final = ("aggregator", "edge", "export", "protocol", "bitfleet", "pyproject.toml")
 _RELEASE: Final = r"\d+\.\d+\.\d+"
 
 

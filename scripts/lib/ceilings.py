@@ -17,7 +17,7 @@ CEILINGS: Final = {
     "edge": 31_835,
     "export": 5_864,
     "protocol": 10_156,
-    "scripts/bitfleet": 18_811,
+    "bitfleet": 18_811,
     "scripts/lib": 21_757,
 }
 _NOT_CODE: Final = frozenset(

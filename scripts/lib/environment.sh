@@ -27,7 +27,7 @@ esac
 environment() {
     unset PYTHONDONTWRITEBYTECODE # otherwise each of our many processes would recompile all sources
     local extras=$1 venv=${BITFLEET_VENV:-.venv} lock=$LOCKS/environment.txt state warning='' torch=''
-    state=$(find aggregator edge protocol scripts/bitfleet/datasets -name '*.[ch]' | LC_ALL=C sort | xargs cat pyproject.toml "$lock" | checksum)
+    state=$(find aggregator edge protocol bitfleet/datasets -name '*.[ch]' | LC_ALL=C sort | xargs cat pyproject.toml "$lock" | checksum)
     PYTHON="$venv/bin/python"
     if is_ready "$venv/bitfleet-$extras-$state"; then
         return

@@ -82,7 +82,7 @@ def fuzz(target: str, options: argparse.Namespace, corpus: Path) -> Outcome:
     run = subprocess.run(
         command,
         cwd=ROOT,
-        env={"PYTHONPATH": f"{ROOT}/scripts:{CHILD.parent.parent}", "OMP_NUM_THREADS": "1", "PATH": ""},
+        env={"PYTHONPATH": f"{ROOT}:{CHILD.parent.parent}", "OMP_NUM_THREADS": "1", "PATH": ""},
         stderr=subprocess.STDOUT,
         stdout=subprocess.PIPE,
         text=True,

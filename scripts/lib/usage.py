@@ -31,7 +31,7 @@ def _programs(script: Path) -> list[Path]:
     library = Path("scripts", "lib")
     if script.is_symlink():
         candidates = [library / script.parent.name / f"{script.name}.py"]
-    elif file := re.search(r"scripts/[\w/]+\.py", text):
+    elif file := re.search(r"(?:bitfleet|scripts)/[\w/]+\.py", text):
         candidates = [Path(file[0])]
     else:
         module = re.search(r'"\$PYTHON" (?:-P )?-m (\w+)', text)

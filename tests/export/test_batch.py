@@ -300,7 +300,7 @@ def test_an_interrupted_batch_ends_immediately_and_leaves_complete_entries(
 ) -> None:
     (tmp_path / "program.py").write_text(INTERRUPTED)
     cache = tmp_path / "cache"
-    environment = {**os.environ, "PYTHONPATH": str(ROOT / "scripts")}
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     with subprocess.Popen(
         [sys.executable, tmp_path / "program.py", cache],
         cwd=ROOT,

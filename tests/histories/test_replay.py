@@ -27,7 +27,7 @@ with {change}:
 
 
 def replayed(*options, change="nullcontext()", hash_seed="0") -> subprocess.CompletedProcess[str]:
-    search_path = os.pathsep.join(map(str, (ROOT / "scripts", ROOT / "tests", ROOT / "scripts" / "lib")))
+    search_path = os.pathsep.join(map(str, (ROOT, ROOT / "tests", ROOT / "scripts" / "lib")))
     environment = os.environ | {"PYTHONPATH": search_path, "PYTHONHASHSEED": hash_seed, "BITFLEET_CACHE": "off"}
     command = [sys.executable, "-P", "-c", PROGRAM.format(change=change), *map(str, options)]
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

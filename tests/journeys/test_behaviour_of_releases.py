@@ -61,7 +61,7 @@ def test_documented_attributes_have_the_types_that_they_had_in_the_last_release(
 @pytest.mark.processes
 def test_commands_run_the_checkout_under_test_although_another_is_installed(tmp_path, monkeypatch) -> None:
     checkout = tmp_path / "checkout"
-    package = checkout / "scripts" / "bitfleet"
+    package = checkout / "bitfleet"
     package.mkdir(parents=True)
     (package / "__init__.py").touch()
     (package / "__main__.py").write_text("raise SystemExit(42)")

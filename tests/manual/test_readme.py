@@ -40,7 +40,7 @@ def test_a_script_exists_and_knows_its_options(command: str) -> None:
     studies = Path(script).parent.name == "reproduce"
     folder = library / "reproduce" if studies else library / Path(script).name
     files = [*folder.rglob("*.py"), folder.with_suffix(".py")]
-    for program in re.findall(r"scripts/bitfleet/[\w/]+(?=\.py)", (ROOT / script).read_text()):
+    for program in re.findall(r"bitfleet/[\w/]+(?=\.py)", (ROOT / script).read_text()):
         files += ROOT.glob(f"{program}*.py")  # with the file of its options, if it has one
     source = "".join(file.read_text() for file in files if file.exists())
     for option in (word for word in rest if word.startswith("--")):

@@ -13,7 +13,7 @@ from bitfleet import cli
 from bitfleet.commands.table import OF_THE_AGENT
 from bitfleet.common.spelling import spell
 
-PACKAGES = ("aggregator", "edge", "export", "protocol", "scripts/bitfleet")
+PACKAGES = ("aggregator", "edge", "export", "protocol", "bitfleet")
 PAGES = {".html", ".j2", ".js", ".json", ".toml"}
 """The endings of the other files whose text users see."""
 BARE = (

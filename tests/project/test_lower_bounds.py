@@ -45,7 +45,7 @@ def install_oldest(folder: Path) -> Path:
 @pytest.mark.fresh_interpreter
 def test_the_oldest_libraries_learn_and_run_a_fleet_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     python = install_oldest(tmp_path / "venv")
-    monkeypatch.setenv("PYTHONPATH", str(ROOT / "scripts"))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setattr(processes, "bitfleet_command", lambda *words: [str(python), "-m", "bitfleet", *words])
 
     def run(*arguments: str | Path) -> str:

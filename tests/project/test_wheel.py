@@ -39,7 +39,7 @@ def test_it_has_every_file_of_the_packages() -> None:
     def listed(*command: str) -> set[str]:
         return set(subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split())
 
-    packages = "aggregator", "edge", "export", "protocol", "scripts/bitfleet"
+    packages = "aggregator", "edge", "export", "protocol", "bitfleet"
     tracked = listed("git", "ls-files", *packages, ":!*/.git*", ":!*/.shellcheckrc")
-    tracked -= {f"scripts/bitfleet/{package}" for package in packages}  # links
+    tracked -= {f"bitfleet/{package}" for package in packages}  # links
     assert tracked - listed(sys.executable, "-c", FILES) == set()

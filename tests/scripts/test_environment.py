@@ -80,12 +80,12 @@ class Place:
         kernels = (
             "aggregator/merge/_kernel.c",
             "edge/training/engine/native/module.c",
-            "scripts/bitfleet/datasets/a.c",
+            "bitfleet/datasets/a.c",
         )
         for file in (*kernels, "protocol/operators/native/a.c", "protocol/operators/native/b/b.c"):
             (self.clone / file).parent.mkdir(parents=True, exist_ok=True)
             (self.clone / file).touch()
-        (commands := self.clone / "scripts" / "bitfleet" / "commands").mkdir()
+        (commands := self.clone / "bitfleet" / "commands").mkdir()
         (commands / "demo.py").write_text('"""A demo."""\n')
         (commands / "simulate.py").write_text(SHOWS_TORCH)
         (self.clone / "pyproject.toml").write_text(PYPROJECT)

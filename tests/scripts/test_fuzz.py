@@ -27,7 +27,7 @@ needs_atheris = pytest.mark.skipif(
 
 def fuzz(*arguments: str, root: Path = ROOT) -> "subprocess.CompletedProcess[str]":
     command = [sys.executable, str(root / "scripts" / "lib" / "fuzz.py"), *arguments]
-    environment = {**os.environ, "PYTHONPATH": str(root / "scripts"), "COLUMNS": "120"}
+    environment = {**os.environ, "PYTHONPATH": str(root), "COLUMNS": "120"}
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
@@ -57,9 +57,9 @@ def test_a_short_run_finds_nothing(tmp_path: Path) -> None:
 @needs_atheris
 def test_a_planted_bug_is_found_and_reported(tmp_path: Path) -> None:
     """In a copy of the repository, the decoder accepts overlong numbers, which BF-073 forbids."""
-    for part in ("scripts/bitfleet", "scripts/lib", "tests/conformance", "tests/golden"):
+    for part in ("bitfleet", "scripts/lib", "tests/conformance", "tests/golden"):
         shutil.copytree(ROOT / part, tmp_path / part, ignore=shutil.ignore_patterns("__pycache__"))
-    broken = tmp_path / "scripts/bitfleet/protocol/wire/reader.py"
+    broken = tmp_path / "bitfleet/protocol/wire/reader.py"
     rule = "if byte == 0 and shift:"
     assert rule in broken.read_text()
     broken.write_text(broken.read_text().replace(rule, "if False:"))

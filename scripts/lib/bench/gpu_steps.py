@@ -129,7 +129,8 @@ def _process(checkout: Path, work: Work, device: str) -> Iterator[_Process]:
     write_tensors(base, dict(work.base))
     np.savez(data, pictures=work.dataset.pictures_NCHW, labels=work.dataset.labels_N)
     request = TrainingRequest(work.task, base, data, result, len(work.dataset.class_names), torch_device=device)
-    path = os.pathsep.join([str(checkout.resolve() / "scripts"), os.environ.get("PYTHONPATH", "")])
+    folders = checkout.resolve() / "scripts", checkout.resolve()  # a release may have its package in the first
+    path = os.pathsep.join([*map(str, folders), os.environ.get("PYTHONPATH", "")])
     command = sys.executable, "-P", "-m", request.module
     environment = os.environ | {"PYTHONPATH": path}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment) as child:

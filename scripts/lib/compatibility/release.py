@@ -28,9 +28,7 @@ def environment_of(checkout: Path) -> dict[str, str]:
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     if not _imported_file(environment).is_relative_to(checkout.resolve()):
         environment["PYTHONSAFEPATH"] = "1"  # also avoids the tests' fork server, which has imported the installed code
-    search_path = [checkout / "scripts", checkout / "scripts" / "lib"]
-    if not (checkout / "scripts" / "bitfleet" / "edge").exists():
-        search_path.append(checkout)  # the top folders of this commit are packages of their own
+    search_path = [checkout / "scripts", checkout / "scripts" / "lib", checkout]  # a release may have it in `scripts`
     environment["PYTHONPATH"] = os.pathsep.join(map(str, search_path))
     if not (file := _imported_file(environment)).is_relative_to(checkout.resolve()):
         raise ImportError(f"Python imports {file}: expected the code in {checkout}")

@@ -216,6 +216,4 @@ def _program(command: list[str], cwd: Path) -> tuple[list[str], list[str]] | Non
 
 
 def _is_ours(path: str | Path) -> bool:
-    return (
-        Path(path) == ROOT or Path(path).is_relative_to(ROOT / "scripts") or Path(path).is_relative_to(ROOT / "tests")
-    )
+    return Path(path) == ROOT or any(Path(path).is_relative_to(ROOT / top) for top in ("bitfleet", "scripts", "tests"))

@@ -16,8 +16,8 @@ DOCKERFILE: Final = "Dockerfile"
 BUILT_WITH: Final = (
     "protocol/errors.py",
     "scripts/deploy/container",
-    "scripts/bitfleet/provisioning/package/libraries.py",
-    "scripts/bitfleet/provisioning/package/locks",
+    "bitfleet/provisioning/package/libraries.py",
+    "bitfleet/provisioning/package/locks",
 )
 
 

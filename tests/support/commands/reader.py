@@ -170,7 +170,7 @@ class Reader:
         return kept | {
             "HOME": str(self.home),
             "PATH": path,
-            "PYTHONPATH": str(ROOT / "scripts"),
+            "PYTHONPATH": str(ROOT),
             "BITFLEET_CACHE": os.environ["BITFLEET_CACHE"],
             "BITFLEET_HTTP_PORT": "0",
             "BITFLEET_BROKER_PORT": "0",

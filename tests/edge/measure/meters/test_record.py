@@ -19,7 +19,7 @@ from bitfleet.edge.measure.meters.replay import ReplayMeter, read_trace
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[4]
 COMMAND = [sys.executable, "scripts/lib/record_meter.py"]
-ENVIRONMENT = {"PYTHONPATH": str(ROOT / "scripts"), "COLUMNS": "200"}
+ENVIRONMENT = {"PYTHONPATH": str(ROOT), "COLUMNS": "200"}
 
 
 def run(*arguments: object) -> subprocess.CompletedProcess[str]:

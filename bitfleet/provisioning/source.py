@@ -16,12 +16,12 @@ from bitfleet.export import source_version
 ROOT: Final = Path(edge.__file__).resolve().parents[1]
 """The folder that holds `PACKAGES`: a clone, or the installed package."""
 OWN: Final = Path(__file__).resolve().parents[1]
-"""The package `bitfleet`, which a clone keeps in scripts."""
+"""The package `bitfleet`, which a clone keeps beside them."""
 IS_CLONE: Final = OWN != ROOT
 PROJECT: Final = Path(__file__).with_name("project.toml")
 """A link to pyproject.toml, so that wheels have a copy."""
 PACKAGES: Final = ("aggregator", "edge", "export", "protocol")
-OWN_IN_CLONE: Final = "scripts/bitfleet"
+OWN_IN_CLONE: Final = "bitfleet"
 _LINKED: Final = tuple(f"{OWN_IN_CLONE}/{package}/" for package in PACKAGES)
 """A clone has links here, and an installation has the packages themselves."""
 _BUILT: Final = (".so", ".pyc")
