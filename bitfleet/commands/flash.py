@@ -16,6 +16,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from hashlib import file_digest
 from math import ceil
 from pathlib import Path
@@ -48,7 +49,7 @@ from bitfleet.common.files.outputs import check_output, make_parent_folder, open
 from bitfleet.common.status_line import status_line
 from bitfleet.common.terminal import say
 from bitfleet.datasets.label_table import counted
-from bitfleet.edge.settings.config import read_toml
+from bitfleet.edge.settings.config import AUTO, read_toml
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.edge.system.first_boot import BootFile
 from bitfleet.protocol.text import printable
@@ -326,6 +327,8 @@ def jetson(
             own = agent_package.jetson_package(packages if package else [], begin, target)
         key = _release_key(release_key, packages)
         file = who.boot_file()  # last, since it creates a token
+        if gpu:
+            file = replace(file, settings={"trainer": AUTO, **file.settings})
         installer = jetson_installer(file, [own, *packages], key, gpu=gpu)
         if remote is None:
             print(installer, end="")

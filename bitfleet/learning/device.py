@@ -30,8 +30,6 @@ from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.classifier.picture_checks import find_suspects
 from bitfleet.edge.inference.session import runtime
 from bitfleet.edge.inference.sources import Item
-from bitfleet.edge.settings.config import AUTO
-from bitfleet.edge.system.gpu import has_gpu_pytorch
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
 from bitfleet.edge.training.task import Report, TrainingResult, read_result
 from bitfleet.evaluation import Evaluation, Prediction
@@ -55,8 +53,6 @@ MOST_SUSPECTS: Final = 48
 
 class RememberingDevice(LoneDevice):
     """If its fleet starts from a file that `learn` wrote, it also reuses the features of that file."""
-
-    trainer = AUTO
 
     def _answer(self, offer: Offer, threads: int) -> tuple[Encoded, Report]:
         """A round is kept as its update, which takes one bit per weight."""
@@ -220,5 +216,4 @@ def _training_key(request: TrainingRequest, coding: str = "") -> str:
     """The files of the base and the result are in a temporary folder, whose name does not matter."""
     settings = replace(request, base=request.data, result=request.data).to_json()
     pictures = open_source(request.data, known=request.fleet).state(None)
-    trainer = f"{request.module} {has_gpu_pytorch()}"
-    return _work_key("training", trainer, settings, coding, request.base.read_bytes(), pictures)
+    return _work_key("training", request.module, settings, coding, request.base.read_bytes(), pictures)

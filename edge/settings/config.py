@@ -90,7 +90,7 @@ class Config:
     metered_mb_per_month: float = 0.0
     budget: Budget | None = None
     off_w: float = 0.0
-    trainer: str = AUTO
+    trainer: str = ENGINE
     idle_w: float = 0.0
 
     @property

@@ -17,8 +17,8 @@ CEILINGS: Final = {
     "edge": 31_835,
     "export": 5_864,
     "protocol": 10_156,
-    "bitfleet": 18_811,
-    "scripts/lib": 21_757,
+    "bitfleet": 18_810,
+    "scripts/lib": 21_754,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}

@@ -1,4 +1,4 @@
-"""`learn` and `simulate` train on a GPU without being asked. Without `--gpu`, its process computes on the CPU."""
+"""`learn` and `simulate` can train on a GPU. Without `--gpu`, its process computes on the CPU."""
 
 import pytest
 from support.inputs.foreign_networks import write_network
@@ -47,6 +47,7 @@ def simulate_from_scratch(**options):
 
 
 def test_learn_fine_tunes_there_and_frees_it_afterwards(device, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("bitfleet.learning.device.RememberingDevice.trainer", "auto")
     monkeypatch.setattr(SearchCosts, "samples", 320)
     monkeypatch.setattr(gpu, "_LIMITS", TrainerLimits(threads=0, nice=0, linger_s=3))
     mixed = {kind: [*photographs(kind)[:20], *photographs(KINDS[at - 1])[20:22]] for at, kind in enumerate(KINDS)}

@@ -470,7 +470,7 @@ def test_a_full_disk_is_checked_again_soon(scene: Scene, monkeypatch: pytest.Mon
 def test_a_gpu_that_fails_is_reported_until_it_trains_again(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preference, "has_gpu_pytorch", lambda: True)
     monkeypatch.setattr(preference, "RETRY_S", 0.0)
-    with scene.device.running(scene.config):
+    with scene.device.running(replace(scene.config, trainer="auto")):
         scene.aggregator.wait_for(Birth, lambda birth: birth.samples)
         scene.train("first")
         failed = scene.aggregator.wait_for(Birth, lambda birth: birth.faults)

@@ -131,7 +131,7 @@ def test_without_cuda_the_engine_trains_and_the_gpu_is_tried_again_later(device_
 
 
 @pytest.mark.processes
-def test_by_default_each_task_goes_where_it_is_faster(device_with, gpu) -> None:
+def test_with_auto_each_task_goes_where_it_is_faster(device_with, gpu) -> None:
     device = device_with("auto")
     device.preference.note_trial(TASK, Trial(start_s=0.5, gpu=FAST, cpu=SLOW))
     assert device.train() == "engine"
@@ -217,12 +217,12 @@ def test_the_engine_takes_over_if_the_gpus_python_cannot_run(device_with, monkey
 @pytest.mark.parametrize(
     ("cuda", "visible", "tries"), [("'13.0'", "0", True), ("None", "0", False), ("'13.0'", "", False)]
 )
-def test_by_default_only_a_pytorch_with_cuda_is_tried(monkeypatch, tmp_path, cuda, visible, tries) -> None:
+def test_with_auto_only_a_pytorch_with_cuda_is_tried(monkeypatch, tmp_path, cuda, visible, tries) -> None:
     (tmp_path / "version.py").write_text(f"cuda = {cuda}")
     monkeypatch.setattr(torch.__spec__, "origin", str(tmp_path / "__init__.py"))
     monkeypatch.setattr("bitfleet.edge.system.gpu.has_nvidia_gpu", lambda: True)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    assert tries_pytorch(parse_config({}).trainer) == tries
+    assert tries_pytorch("auto") == tries
 
 
 @pytest.mark.parametrize(

@@ -212,6 +212,12 @@ def test_from_jetpack_7_on_the_gpu_gets_a_runtime_if_that_can_work(install):
 
 
 @pytest.mark.processes
+def test_only_the_option_lets_the_gpu_train(who):
+    assert 'trainer = "auto"' in flash("jetson", *who, "--gpu")
+    assert "trainer =" not in flash("jetson", *who)
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize(("release", "source"), [(36, "conda-forge"), (38, "pypi"), (39, "pypi")])
 def test_the_jetpack_decides_where_pytorch_comes_from(install, release, source):
     before, _, after = install(release, "--gpu").partition(f"install_gpu {source}\n")

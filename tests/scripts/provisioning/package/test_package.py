@@ -113,9 +113,7 @@ def test_our_header_agrees_with_pythons():
 
 @pytest.mark.processes
 def test_every_feature_that_the_kernels_ask_for_is_detected():
-    files = [
-        file for _, file in source.files(*source.PACKAGES, "bitfleet/datasets") if file.suffix in {".c", ".h"}
-    ]
+    files = [file for _, file in source.files(*source.PACKAGES, "bitfleet/datasets") if file.suffix in {".c", ".h"}]
     asked = re.findall(r'(?:cpu_supports|target_clones)\("(\w+)"', "".join(file.read_text() for file in files))
     detected = re.findall(r"set\(([A-Z0-9]+),", (SUPPORT / "x86_features.c").read_text())
     assert set(asked) == {name.lower() for name in detected}
