@@ -143,7 +143,7 @@ def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
     ] == []
     assert sum(int(line.split()[2]) for line in contents.splitlines()) < 200e6
 
-    installer = user.types("bitfleet flash jetson --aggregator https://10.0.0.2:8700 --token bf1.secret.print")
+    installer = user.types("bitfleet flash jetson --aggregator https://10.0.0.2:8700 --token bf1.secret.print 2>said")
     with tarfile.open(fileobj=io.BytesIO(base64.b64decode(installer.rpartition("# The packages:")[2]))) as carried:
         own, agents = (carried.extractfile(member).read() for member in carried)
     assert (own, agents) == (next(agent.parent.glob("bitfleet-jetson_*")).read_bytes(), agent.read_bytes())
