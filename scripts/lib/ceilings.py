@@ -18,7 +18,7 @@ CEILINGS: Final = {
     "export": 5_864,
     "protocol": 10_156,
     "bitfleet": 18_810,
-    "scripts/lib": 21_754,
+    "scripts/lib": 21_755,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}

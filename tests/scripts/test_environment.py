@@ -412,7 +412,7 @@ def test_paths_are_relative_to_where_a_script_was_started(script: str, tmp_path:
     command = ["../clone/scripts/" + script, "cards.csv"]
     told = subprocess.run(command, cwd=here, capture_output=True, text=True, check=True).stdout.splitlines()
     assert told[0] == str(here)
-    assert f"{clone}/scripts/" in told[1]
+    assert f"{clone}/{'bitfleet' if script in {'demo', 'flash', 'simulate'} else 'scripts'}/" in told[1]
     assert told[1].endswith("cards.csv")
 
 

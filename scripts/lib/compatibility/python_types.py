@@ -17,7 +17,8 @@ from typing import Final
 
 import bitfleet
 
-PAGE: Final = Path(bitfleet.__file__).parents[2] / "docs" / "reference" / "python.md"
+CHECKOUT: Final = next(folder for folder in Path(bitfleet.__file__).parents if (folder / "pyproject.toml").exists())
+PAGE: Final = CHECKOUT / "docs" / "reference" / "python.md"
 VARYING: Final = frozenset({"cost", "suspect_labels", "mistakes"})
 """What is inside these depends on the machine's meters, or on close calls."""
 
