@@ -121,7 +121,7 @@ def test_the_last_releases_launcher_and_agent_take_todays_agent(tmp_path: Path) 
     release.check_out(last_release(), released)
     shutil.copy(released / "edge/system/launch.py", board.launcher)
     shutil.rmtree(site := board.lib / "slot" / "site")
-    for package in ("edge", "protocol", "bitfleet"):
+    for package in ("edge", "protocol", "scripts/bitfleet"):  # where that release has them
         shutil.copytree(released / package, site / Path(package).name)
     with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
         aggregator.say_state(online=True)
