@@ -16,8 +16,6 @@ from queue import SimpleQueue
 from tempfile import gettempdir
 from typing import Any, Final, TypeVar
 
-import numpy as np
-
 from bitfleet.aggregator.jobs.privacy import Noise, noise_of_round
 from bitfleet.aggregator.merge import MergeError
 from bitfleet.aggregator.merge.global_model import GlobalModel
@@ -29,14 +27,13 @@ from bitfleet.datasets import Dataset
 from bitfleet.edge.agent.preferring_trainer import FAILED
 from bitfleet.edge.settings.config import AUTO, ENGINE
 from bitfleet.edge.storage.temporary import temporary_folder
-from bitfleet.edge.training.process import TRAINABLE, TrainingRequest, uses_engine
+from bitfleet.edge.training.process import TRAINABLE, uses_engine, write_request
 from bitfleet.edge.training.task import (
     TrainerError,
     TrainingResult,
     TrainingTask,
     read_result,
     write_result,
-    write_tensors,
 )
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import (
@@ -184,10 +181,7 @@ def _train(
 def _train_preferring_gpu(task: TrainingTask, base: Tensors, pictures: Dataset, setting: str) -> TrainingResult:
     """The GPU's process takes its task as files."""
     with temporary_folder() as folder:
-        classes = networks.parse(task.architecture).classes
-        request = TrainingRequest(task, folder / "base", folder / "data.npz", folder / "result", classes)
-        write_tensors(request.base, base)
-        np.savez(request.data, pictures=pictures.pictures_NCHW, labels=pictures.labels_N)
+        request = write_request(folder, task, base, pictures)
 
         def train_here() -> Path:
             write_result(request.result, _train_on_cpu(task, base, pictures))

@@ -16,6 +16,7 @@ from bitfleet.edge.agent.preference import Preference, Trial
 from bitfleet.edge.measure.meters.base import Meter, ModelledMeter
 from bitfleet.edge.measure.meters.power import FEWEST_READINGS, Power, load_of, power_of, seconds_for, watch
 from bitfleet.edge.settings.config import PYTORCH, TORCH_DEVICES
+from bitfleet.edge.system.memory import MEGABYTE
 from bitfleet.edge.training.process import FeaturesRequest, Trainer, TrainingRequest
 from bitfleet.edge.training.task import Pace, Progress, TrainerError
 from bitfleet.protocol.wire.spending import Use
@@ -25,7 +26,6 @@ TRIAL_S: Final = 0.5
 GPU_PROCESS_BYTES: Final = 2 << 30
 """The memory that must be available to start PyTorch with CUDA."""
 FAILED: Final = "failed, and the task was repeated without it"
-_MEGABYTE: Final = 1 << 20
 
 
 class PreferringTrainer(Trainer):
@@ -152,8 +152,8 @@ class PreferringTrainer(Trainer):
         if request.torch_device == "cuda" and not self.is_ready_for(request):
             available_bytes = min(psutil.virtual_memory().available, usable_memory_bytes())
             if available_bytes < GPU_PROCESS_BYTES:
-                needed = f"PyTorch with CUDA needs {GPU_PROCESS_BYTES // _MEGABYTE} MB of memory"
-                raise TrainerError(f"{needed}, and {available_bytes // _MEGABYTE} MB are available")
+                needed = f"PyTorch with CUDA needs {GPU_PROCESS_BYTES // MEGABYTE} MB of memory"
+                raise TrainerError(f"{needed}, and {available_bytes // MEGABYTE} MB are available")
 
     def _require_wanted(self) -> None:
         if self._was_stopped.is_set():

@@ -1,16 +1,14 @@
 """`python -m bitfleet.edge.training.gpu_check` tries the GPU as an agent would, and says in a line what happened."""
 
 import sys
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from dataclasses import replace
 from typing import Any, Final
 
-import numpy as np
-
 from bitfleet.edge.settings.config import TORCH_DEVICES, TrainerLimits
-from bitfleet.edge.training.process import Trainer, TrainingRequest
+from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.edge.training.process import Trainer, write_request
 from bitfleet.edge.training.stepping import work_on_noise
-from bitfleet.edge.training.task import TrainerError, TrainingTask, write_tensors
+from bitfleet.edge.training.task import TrainerError, TrainingTask
 
 TASK: Final = TrainingTask(
     "resnet18:width=0.5,stem=7x7,input=3x64x64,classes=10",
@@ -30,14 +28,9 @@ def check_gpu() -> str:
     """Describe a successful trial. Raises TrainerError."""
     work = work_on_noise(TASK, pictures=2 * TASK.batch)
     events = list[dict[str, Any]]()
-    with TemporaryDirectory() as name, Trainer(TrainerLimits(threads=0, nice=0)) as trainer:
-        base, data, result = (Path(name, file) for file in ("base", "data.npz", "result"))
-        write_tensors(base, dict(work.base))
-        np.savez(data, pictures=work.dataset.pictures_NCHW, labels=work.dataset.labels_N)
-        classes = len(work.dataset.class_names)
-        request = TrainingRequest(
-            TASK, base, data, result, classes, torch_device=TORCH_DEVICES["cuda"], trial_s=TIMED_S
-        )
+    with temporary_folder() as folder, Trainer(TrainerLimits(threads=0, nice=0)) as trainer:
+        request = write_request(folder, TASK, dict(work.base), work.dataset)
+        request = replace(request, torch_device=TORCH_DEVICES["cuda"], trial_s=TIMED_S)
         trainer.run(request, lambda _: None, timeout_s=PATIENCE_S, on_event=events.append)
     gpu_ms, cpu_ms = (1000 * events[-1][learner]["step_s"] for learner in ("tried", "usual"))
     return f"the GPU passed its check: a small network's step took {gpu_ms:.3g} ms, and {cpu_ms:.3g} ms on the CPU"

@@ -32,9 +32,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Self
 
+import numpy as np
 import psutil
 
 from bitfleet.common.installation import child_python_path
+from bitfleet.datasets import Dataset
 from bitfleet.edge.settings.config import TrainerLimits
 from bitfleet.edge.system.cores import THREAD_BYTES, usable_cores
 from bitfleet.edge.system.gpu import gpu_python
@@ -51,8 +53,11 @@ from bitfleet.edge.training.task import (
     TrainerError,
     TrainingTask,
     Turning,
+    write_tensors,
 )
+from bitfleet.protocol import networks
 from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
 from bitfleet.protocol.model.precision import OF_AGENTS
 from bitfleet.protocol.wire.messages import StoredSums
@@ -145,6 +150,15 @@ class TrainingRequest:
         names = {"classes": self.classes, "fleet": self.fleet}
         torch = {"torch_device": self.torch_device, "trial_s": self.trial_s}
         return json.dumps({"task": asdict(self.task), "model": model, **names, **paths, **torch})
+
+
+def write_request(folder: Path, task: TrainingTask, base: Tensors, dataset: Dataset) -> TrainingRequest:
+    """Write a base model and pictures from memory into a folder, and return the request that trains on them."""
+    classes = networks.parse(task.architecture).classes
+    request = TrainingRequest(task, folder / "base", folder / "data.npz", folder / "result", classes)
+    write_tensors(request.base, base)
+    np.savez(request.data, pictures=dataset.pictures_NCHW, labels=dataset.labels_N)
+    return request
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,11 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
     "aggregator": 49_909,
-    "edge": 31_835,
+    "edge": 31_840,
     "export": 5_864,
     "protocol": 10_156,
-    "bitfleet": 18_810,
-    "scripts/lib": 21_755,
+    "bitfleet": 18_805,
+    "scripts/lib": 21_750,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}

@@ -49,7 +49,6 @@ NO_OUTPUTS = {
     "bitfleet/simulation/samples.py:write": "the demo's input",
     "bitfleet/simulation/samples.py:write_folders": "the demo's input",
     "bitfleet/simulation/checkpoint.py:keep": "a simulated device's state",
-    "bitfleet/simulation/device.py:_train_preferring_gpu": "a temporary folder",
     "bitfleet/simulation/pretrained.py:_answer": "a simulated device's state",
     "bitfleet/simulation/pretrained.py:_own_accuracy": "a simulated device's state",
     "bitfleet/simulation/pretrained.py:_restore_device": "a simulated device's state",

@@ -7,6 +7,7 @@ It needs PyTorch with CUDA, which BITFLEET_TORCH=torch installs. With the pretra
 network. Nothing else should use the GPU meanwhile.
 """
 
+from dataclasses import asdict
 from pathlib import Path
 
 from evidence import Figure
@@ -39,5 +40,5 @@ def main() -> None:
         folder = arguments.keep or scratch()
         pairs = outcomes_of(arguments.data, arguments.seeds, trainer, folder, arguments.jobs, quick=arguments.quick)
         figures += fleet_figures(pairs)
-        runs += [pair.as_json() for pair in pairs]
+        runs += map(asdict, pairs)
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime", "torch"), runs=runs)

@@ -50,9 +50,6 @@ class Pair:
     engine: Accuracies
     mixed: Accuracies
 
-    def as_json(self) -> object:
-        return asdict(self)
-
 
 def outcomes_of(sets: Sequence[Path], seeds: int, trainer: str, folder: Path, jobs: int, *, quick: bool) -> list[Pair]:
     """Play all fleets that `folder` does not have yet. Those that need the GPU come first."""

@@ -18,7 +18,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import numpy as np
 import torch
 from evidence import Figure, at_least, at_most, measured, typical
 from torch import nn
@@ -31,9 +30,9 @@ from bench.training_tuning import CENTRES, RUNGS
 from bitfleet.common.threads import running_thread
 from bitfleet.edge.training.engine.trainer import EngineLearner
 from bitfleet.edge.training.gpu.pictures import ResidentPictures
-from bitfleet.edge.training.process import TrainingRequest
+from bitfleet.edge.training.process import TrainingRequest, write_request
 from bitfleet.edge.training.stepping import work_on_noise
-from bitfleet.edge.training.task import TrainingTask, Work, read_result, write_tensors
+from bitfleet.edge.training.task import TrainingTask, Work, read_result
 from bitfleet.edge.training.trial import random_batches
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import INPUT_STEP, Layer
@@ -125,10 +124,7 @@ class _Process:
 
 @contextmanager
 def _process(checkout: Path, work: Work, device: str) -> Iterator[_Process]:
-    base, data, result = (scratch() / name for name in ("base", "data.npz", "result"))
-    write_tensors(base, dict(work.base))
-    np.savez(data, pictures=work.dataset.pictures_NCHW, labels=work.dataset.labels_N)
-    request = TrainingRequest(work.task, base, data, result, len(work.dataset.class_names), torch_device=device)
+    request = replace(write_request(scratch(), work.task, dict(work.base), work.dataset), torch_device=device)
     folders = checkout.resolve() / "scripts", checkout.resolve()  # a release may have its package in the first
     path = os.pathsep.join([*map(str, folders), os.environ.get("PYTHONPATH", "")])
     command = sys.executable, "-P", "-m", request.module
